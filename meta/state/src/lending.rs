@@ -78,7 +78,7 @@ impl ShardMemory {
     pub fn can_donate(&self, node: NodeId, requester: &Self) -> bool {
         let local = self.on(node);
         let requester = requester.on(node);
-        // An allocation failure takes priority over the donor's headroom, unless the requester has more extents.
+        // The donor's headroom has priority, unless an allocation has failed at a requester without more extents.
         let has_priority = requester.wanted.is_none() || local.extents < requester.extents;
         let needs_headroom = self.is_written && !local.keeps_headroom(requester.donor_divisor()) && has_priority;
         local.has_reclaimable(requester.least())
@@ -403,14 +403,15 @@ impl Directory {
             while commands.len() < max {
                 let ranked = candidates.iter_mut().filter_map(|candidate| Some((candidate.rank(prelent)?, candidate)));
                 let Some((_, candidate)) = ranked.min_by_key(|(rank, _)| *rank) else { break };
-                let least = if candidate.in_transit == 0 { candidate.held.wanted.unwrap_or(0) } else { 0 };
-                let mut large = unlent.iter_mut().filter(|(bytes, _)| *bytes >= least);
+                // An extent in transit may already serve the failed allocation, so any size will do then.
+                let bytes_min = if candidate.in_transit == 0 { candidate.held.wanted.unwrap_or(0) } else { 0 };
+                let mut large = unlent.iter_mut().filter(|(bytes, _)| *bytes >= bytes_min);
                 match large.find_map(|(bytes, extents)| Some((extents.next()?, *bytes))) {
                     Some((extent, bytes)) => {
                         candidate.take(bytes);
                         commands.push(DirectoryCommand::LendExtent { extent, shard: candidate.shard });
                     }
-                    None if least == 0 => break,
+                    None if bytes_min == 0 => break,
                     // No remaining extent fits the wanted slot.
                     None => candidate.held.wanted = None,
                 }
@@ -427,12 +428,14 @@ impl Directory {
             let own = self.borrowers(*region).find(|(borrower, _)| *borrower == shard);
             iter::repeat_n(*bytes, own.map_or(0, |(_, count)| count as usize))
         });
+        // The extents that the directory has lent beyond those that the shard has seen are in transit.
         lent.skip(candidate.held.extents as usize).for_each(|bytes| candidate.take(bytes));
         candidate
     }
 }
 
 impl LendCandidate {
+    /// Counts an extent of `bytes` as on its way to this shard.
     const fn take(&mut self, bytes: u64) {
         self.held.extents += 1;
         self.held.bytes += bytes;

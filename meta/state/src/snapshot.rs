@@ -8,6 +8,8 @@
 //!
 //! All maps are ordered, so equal states have equal bytes and replicas can compare their SHA-256. Indexes are not
 //! stored: decoding rebuilds them and validates the state.
+//!
+//! In these names, *cold* stands for all of state version 9, which introduced the eviction of cold slabs.
 
 use crate::invariant::Violation;
 use postcard::{de_flavors, ser_flavors};

@@ -1,4 +1,6 @@
 //! Invariant checks for directory states and transitions.
+//!
+//! Decoding a snapshot checks its state. A `step` check compares the states before and after a log entry.
 
 use super::{Directory, feed::Topic, namespaces::NamespaceEntry};
 use crate::invariant::{Invariant, Violation};
@@ -58,9 +60,10 @@ impl Directory {
         Violation::unless(self.are_removals_valid(), Invariant::IndexAgrees, || format!("{:?}", self.removals))?;
         for (id, NamespaceEntry { namespace, .. }) in &self.namespaces {
             let has_name = self.names.get(&namespace.name) == Some(id);
-            let named =
-                namespace.id == *id && has_name != self.removals.gone.contains(id) && *id <= self.namespace_last;
-            Violation::unless(named, Invariant::IndexAgrees, || format!("the name index is wrong for {id}"))?;
+            // A namespace frees its name once its delete has finished.
+            let is_name_right = if self.removals.gone.contains(id) { !has_name } else { has_name };
+            let is_indexed = namespace.id == *id && is_name_right && *id <= self.namespace_last;
+            Violation::unless(is_indexed, Invariant::IndexAgrees, || format!("the name index is wrong for {id}"))?;
         }
         for (id, _) in self.object_policies() {
             let is_durable = self.namespaces.get(&id).is_some_and(|it| it.namespace.policy.class == Class::Durable);
@@ -90,15 +93,15 @@ impl Directory {
         let mut extents = 0;
         for (id, stored) in &self.regions {
             let state = stored.state;
-            let named = state.region == *id && state.incarnation.0.generation == generation && state.bytes > 0;
-            Violation::unless(named, Invariant::EpochsMonotonic, || format!("{id} is in {}", state.incarnation))?;
+            let is_current = state.region == *id && state.incarnation.0.generation == generation && state.bytes > 0;
+            Violation::unless(is_current, Invariant::EpochsMonotonic, || format!("{id} is in {}", state.incarnation))?;
             let whole = ExtentId { region: *id, index: ExtentIndex(0) }..=ExtentId {
                 region: *id,
                 index: ExtentIndex(u32::MAX),
             };
             let indexes = self.extents.range(whole).map(|(extent, _)| u64::from(extent.index.0));
-            let own = indexes.eq(0..state.bytes / extent_bytes(state.bytes));
-            Violation::unless(own, Invariant::NothingLeaks, || format!("{id} lacks an extent"))?;
+            let has_all_extents = indexes.eq(0..state.bytes / extent_bytes(state.bytes));
+            Violation::unless(has_all_extents, Invariant::NothingLeaks, || format!("{id} lacks an extent"))?;
             extents += state.bytes / extent_bytes(state.bytes);
             if let Some(record) = &stored.record {
                 let statement = &record.signed.statement;
@@ -183,14 +186,16 @@ impl Directory {
         let is_deleted = |directory: &Self, id: &NamespaceId| directory.deleted_namespace(*id).is_some();
         let returned = before.namespaces.keys().find(|id| is_deleted(before, id) && !is_deleted(self, id));
         Violation::unless(returned.is_none(), Invariant::EpochsMonotonic, || format!("{returned:?} was deleted"))?;
-        let kept = before.retired.keys().all(|node| self.is_retired(*node));
-        let one = before.members.under_way.as_ref().is_none_or(|old| {
+        let stay_retired = before.retired.keys().all(|node| self.is_retired(*node));
+        let is_change_kept = before.members.under_way.as_ref().is_none_or(|old| {
             let now = self.members.under_way.as_ref();
             now == Some(old) || now.is_none() || self.generation() > before.generation()
         });
-        Violation::unless(kept && one && self.members.last >= before.members.last, Invariant::EpochsMonotonic, || {
-            "a retired node returned, or a membership change displaced another".to_owned()
-        })?;
+        Violation::unless(
+            stay_retired && is_change_kept && self.members.last >= before.members.last,
+            Invariant::EpochsMonotonic,
+            || "a retired node returned, or a membership change displaced another".to_owned(),
+        )?;
         for (id, old) in before.regions.iter().filter(|(id, _)| !self.is_retired(id.node)) {
             let new = self.regions.get(id);
             let grows = new.is_some_and(|new| new.state.incarnation >= old.state.incarnation);

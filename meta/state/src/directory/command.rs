@@ -173,7 +173,7 @@ pub enum DirectoryOutcome {
     Tick,
     /// Result of `BeginChange` and `EndChange`: the number of the change.
     Member(Result<Ordinal, MemberRefusal>),
-    /// Result of `EnableCold` and `EnableVersion10`.
+    /// Result of `EnableCold`, `EnableVersion10` and `EnableVersion11`.
     Enabled,
     /// Result of `IdentifyFolder`.
     Identified,

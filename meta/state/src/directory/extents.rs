@@ -94,7 +94,7 @@ impl Directory {
         }
         let lend = LendNumber::new(self.generation(), lending.lend.0.number + 1);
         assert!(lend > lending.lend, "lend numbers increase");
-        let changed = self.touch(Topic::Extent(extent), Some(lending.changed));
+        let changed = self.add_to_feed(Topic::Extent(extent), Some(lending.changed));
         self.set_lending(extent, Some(Lending { lend, shard: Some(shard), changed }));
         Ok(lend)
     }
@@ -109,7 +109,7 @@ impl Directory {
         if lending.shard != Some(shard) || lending.lend != found {
             return Err(ReturnRefusal::NotLent { extent, shard, lend: lending.lend, found });
         }
-        let changed = self.touch(Topic::Extent(extent), Some(lending.changed));
+        let changed = self.add_to_feed(Topic::Extent(extent), Some(lending.changed));
         self.set_lending(extent, Some(Lending { shard: None, changed, ..lending }));
         Ok(())
     }
@@ -146,7 +146,7 @@ impl Directory {
         self.memory.unlent_in(region)
     }
 
-    /// The shards that hold extents of `region`, each with their number.
+    /// The shards that hold extents of `region`, each with how many it holds.
     pub(crate) fn borrowers(&self, region: RegionId) -> impl Iterator<Item = (ShardId, u32)> {
         self.memory.holders(region)
     }

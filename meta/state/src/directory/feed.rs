@@ -232,7 +232,7 @@ impl Directory {
     }
 
     /// Assigns `topic` the next feed number, replacing `old`.
-    pub(super) fn touch(&mut self, topic: Topic, old: Option<FeedNumber>) -> FeedNumber {
+    pub(super) fn add_to_feed(&mut self, topic: Topic, old: Option<FeedNumber>) -> FeedNumber {
         if let Some(old) = old {
             self.index.remove(&old);
         }

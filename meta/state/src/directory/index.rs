@@ -47,7 +47,7 @@ impl MemoryIndex {
         self.counts.get(&(region, shard)).copied().unwrap_or(0)
     }
 
-    /// The shards that hold extents of `region`, with their numbers.
+    /// The shards that hold extents of `region`, each with how many it holds.
     pub(super) fn holders(&self, region: RegionId) -> impl Iterator<Item = (ShardId, u32)> {
         let all = self.counts.range((region, None)..=(region, Some(ShardId(u32::MAX))));
         all.filter_map(|((_, shard), count)| Some(((*shard)?, *count)))

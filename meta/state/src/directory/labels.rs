@@ -51,7 +51,7 @@ impl Directory {
         if stored.labels == labels {
             return Ok(stored.changed);
         }
-        let changed = self.touch(Topic::Node(id), Some(stored.changed));
+        let changed = self.add_to_feed(Topic::Node(id), Some(stored.changed));
         let stored = self.nodes.get_mut(&id).expect("the entry was looked up above");
         stored.labels = labels;
         stored.changed = changed;

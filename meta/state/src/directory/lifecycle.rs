@@ -190,7 +190,7 @@ impl Directory {
         }
         let policy = &mut self.namespaces.get_mut(&id).expect("it was looked up above").namespace.policy;
         policy.quota_bytes = change.quota_bytes.unwrap_or(policy.quota_bytes);
-        self.touch_namespace(id);
+        self.add_namespace_to_feed(id);
         Ok(id)
     }
 
@@ -228,11 +228,11 @@ impl Directory {
                 }
             }
         }
-        self.touch_namespace(id);
+        self.add_namespace_to_feed(id);
     }
 
-    fn touch_namespace(&mut self, id: NamespaceId) {
-        let changed = self.touch(Topic::Namespace(id), Some(self.namespaces[&id].changed));
+    fn add_namespace_to_feed(&mut self, id: NamespaceId) {
+        let changed = self.add_to_feed(Topic::Namespace(id), Some(self.namespaces[&id].changed));
         self.namespaces.get_mut(&id).expect("it was read above").changed = changed;
     }
 
@@ -253,8 +253,9 @@ impl Directory {
         self.removals.running.iter().map(|(id, phase)| (&self.namespaces[id].namespace, *phase))
     }
 
-    /// The next step of a delete, given [`crate::Shard::remains`] of every shard. The replicas may lag: one that has
-    /// learned the phase gains nothing that the step depends on.
+    /// The next step of a delete, given [`crate::Shard::remains`] of every shard. `None` if the delete must wait.
+    ///
+    /// The replicas may lag. Once a shard has learned the phase, it accepts no new data that the step depends on.
     #[must_use]
     pub fn plan_removal(&self, namespace: NamespaceId, shards: &[Remains]) -> Option<NamespaceCommand> {
         let changed = self.namespaces.get(&namespace)?.changed;

@@ -261,7 +261,7 @@ impl Directory {
     /// Retires the node ID permanently.
     pub(super) fn retire(&mut self, node: NodeId) {
         if !self.is_retired(node) {
-            let changed = self.touch(Topic::Retired(node), None);
+            let changed = self.add_to_feed(Topic::Retired(node), None);
             self.retired.insert(node, changed);
         }
     }

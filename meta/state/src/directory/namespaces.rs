@@ -107,6 +107,7 @@ pub enum NamespaceRefusal {
     OldVersion,
 }
 
+/// The number after which the namespace IDs of `generation` begin.
 pub(crate) fn floor_of(generation: Generation) -> u32 {
     generation.0.saturating_sub(1).saturating_mul(NAMESPACES_PER_GENERATION)
 }
@@ -158,7 +159,7 @@ impl Directory {
         }
         let id = NamespaceId(next);
         self.namespace_last = id;
-        let changed = self.touch(Topic::Namespace(id), None);
+        let changed = self.add_to_feed(Topic::Namespace(id), None);
         let namespace = Namespace { id, name: name.to_owned(), policy };
         self.namespaces.insert(id, NamespaceEntry { namespace, changed });
         self.names.insert(name.to_owned(), id);

@@ -123,7 +123,7 @@ impl Directory {
         if let Some(stored) = self.certificates.get(&serial) {
             return Ok(stored.changed);
         }
-        let changed = self.touch(Topic::Certificate(serial), None);
+        let changed = self.add_to_feed(Topic::Certificate(serial), None);
         self.certificates.insert(serial, Numbered { signed: signed.clone(), changed });
         Ok(changed)
     }
@@ -136,7 +136,7 @@ impl Directory {
             return Ok(stored.changed);
         }
         let old = self.revocations.as_ref().map(|stored| stored.changed);
-        let changed = self.touch(Topic::Revocations, old);
+        let changed = self.add_to_feed(Topic::Revocations, old);
         self.revocations = Some(Numbered { signed: list.clone(), changed });
         Ok(changed)
     }
@@ -158,7 +158,7 @@ impl Directory {
             Some(stored) if stored.address == address => return Ok(stored.changed),
             stored => stored.map(|stored| stored.changed),
         };
-        let changed = self.touch(Topic::Node(id), old);
+        let changed = self.add_to_feed(Topic::Node(id), old);
         let kept = self.nodes.get(&id).map(|stored| (stored.standing, stored.labels.clone()));
         let (standing, labels) = kept.unwrap_or_default();
         self.nodes.insert(id, Node { id, address: address.to_owned(), standing, labels, changed });
@@ -180,7 +180,7 @@ impl Directory {
         if stored.standing == Standing::Decommissioned {
             return Err(NodeRefusal::Decommissioned { node: id });
         }
-        let changed = self.touch(Topic::Node(id), Some(stored.changed));
+        let changed = self.add_to_feed(Topic::Node(id), Some(stored.changed));
         let stored = self.nodes.get_mut(&id).expect("the entry was looked up above");
         stored.standing = standing;
         stored.changed = changed;

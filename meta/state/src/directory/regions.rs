@@ -145,6 +145,8 @@ const fn length_step(bytes: u64) -> u64 {
 }
 
 impl Directory {
+    /// Returns the incarnation of a region that a node has just set up. A new `boot_id` means that its contents are
+    /// lost, and begins a new incarnation. The same ID is a retry.
     pub(super) fn register_region(
         &mut self,
         node: NodeId,
@@ -174,13 +176,13 @@ impl Directory {
         let region = RegionId { node, index };
         let Some(stored) = self.regions.get(&region) else {
             let incarnation = Incarnation::new(self.generation(), 1);
-            let changed = self.touch(Topic::Region(region), None);
+            let changed = self.add_to_feed(Topic::Region(region), None);
             let state = RegionState { region, incarnation, bytes, up: true };
             self.regions.insert(region, RegionEntry { state, boot_id, record: None, changed });
             let extents = u32::try_from(bytes / extent_bytes(bytes)).expect("REGION_BYTES_MAX has few extents");
             for index in (0..extents).map(ExtentIndex) {
                 let extent = ExtentId { region, index };
-                let changed = self.touch(Topic::Extent(extent), None);
+                let changed = self.add_to_feed(Topic::Extent(extent), None);
                 self.set_lending(extent, Some(Lending { lend: LendNumber::default(), shard: None, changed }));
             }
             self.index_node(node);
@@ -205,7 +207,7 @@ impl Directory {
         if let Some(record) = record {
             self.index.remove(&record);
         }
-        let changed = self.touch(Topic::Region(region), Some(old));
+        let changed = self.add_to_feed(Topic::Region(region), Some(old));
         let stored = self.regions.get_mut(&region).expect("the entry was looked up above");
         assert!(incarnation > stored.state.incarnation, "incarnations increase");
         stored.state.incarnation = incarnation;
@@ -266,12 +268,13 @@ impl Directory {
             }
             record => record.as_ref().map(|record| record.changed),
         };
-        let changed = self.touch(Topic::Record(region), old);
+        let changed = self.add_to_feed(Topic::Record(region), old);
         let stored = self.regions.get_mut(&region).expect("the entry was looked up above");
         stored.record = Some(Numbered { signed: signed.clone(), changed });
         Ok(changed)
     }
 
+    /// Ends the incarnations that the failure detector has `judged`. A region that has registered again since stays up.
     pub(super) fn declare_dead(
         &mut self,
         node: NodeId,

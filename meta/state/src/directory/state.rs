@@ -231,7 +231,7 @@ impl Directory {
             self.begin_incarnation(region, None);
         }
         let old = std::mem::take(&mut self.index);
-        let begun = self.touch(Topic::Generation, None);
+        let begun = self.add_to_feed(Topic::Generation, None);
         for topic in old.all.values().copied() {
             self.renumber(topic, begun);
         }
@@ -245,7 +245,7 @@ impl Directory {
             }
             return;
         }
-        let changed = self.touch(topic, None);
+        let changed = self.add_to_feed(topic, None);
         let gone = "the index refers only to existing items";
         match topic {
             Topic::Generation => {}

@@ -1,4 +1,6 @@
 //! Invariant checks for shard states and transitions.
+//!
+//! Decoding a snapshot checks its state. A `step` check compares the states before and after a log entry.
 
 use super::{
     CommitEntry, Committed, Mode, Resolved, Shard, ValueRef,
@@ -103,26 +105,28 @@ impl Shard {
     fn check_slabs(&self) -> Result<(), Violation> {
         for (id, slab) in &self.slabs {
             let grant = &slab.grant;
-            let shape = grant.id.sequence == *id
+            let is_well_formed = grant.id.sequence == *id
                 && grant.id.shard == self.id
                 && slab.slots.len() == grant.holders.len()
                 && slab.slots.iter().all(|slots| slots.len() == grant.slots.0 as usize)
                 && slab.fill <= grant.slots
                 && id.number <= self.sequence_last;
-            Violation::unless(shape, Invariant::FreshSpace, || format!("the slab of grant {id} is malformed"))?;
+            Violation::unless(is_well_formed, Invariant::FreshSpace, || {
+                format!("the slab of grant {id} is malformed")
+            })?;
             let granted = slab.slots.iter().flatten().any(|slot| *slot == Slot::Granted);
-            let ends = match slab.phase {
+            let is_phase_valid = match slab.phase {
                 Phase::Open | Phase::Sealed => slab.expires_at > self.now,
                 Phase::Closed { .. } | Phase::Expired { .. } => !granted,
                 Phase::Forgotten => !granted && slab.has_copies(),
             };
-            Violation::unless(ends, Invariant::NothingLeaks, || {
+            Violation::unless(is_phase_valid, Invariant::NothingLeaks, || {
                 format!("grant {id} in {:?} at {}", slab.phase, self.now)
             })?;
             for (holder, slots) in grant.holders.iter().zip(&slab.slots) {
                 let live = slots.iter().any(|slot| *slot != Slot::Gone);
-                let known = self.memory.regions.get(&holder.region);
-                let present = known.is_some_and(|region| region.incarnation == holder.incarnation);
+                let region_state = self.memory.regions.get(&holder.region);
+                let present = region_state.is_some_and(|region| region.incarnation == holder.incarnation);
                 Violation::unless(!live || present, Invariant::EpochsMonotonic, || {
                     format!("grant {id} has a live slot in {} of {}", holder.incarnation, holder.region)
                 })?;
@@ -133,7 +137,7 @@ impl Shard {
                 let value = self.values.get(&(grant.namespace, record.key.clone()));
                 let current = value == Some(&ValueRef::new(*id, slot));
                 let is_pinned = self.pins.holds(ValueRef::new(*id, slot));
-                let fits = match record.outcome() {
+                let slots_match_outcome = match record.outcome() {
                     _ if self.is_bulk(*id) => !current,
                     Ok(Committed::Applied) if current => states.any(|state| matches!(state, Slot::Committed { .. })),
                     Ok(Committed::Applied) if is_pinned => {
@@ -143,7 +147,7 @@ impl Shard {
                         states.all(|state| state == Slot::Gone)
                     }
                 };
-                Violation::unless(fits, Invariant::IdempotentCommits, || {
+                Violation::unless(slots_match_outcome, Invariant::IdempotentCommits, || {
                     format!("grant {id}, {slot}: {:?}, current: {current}", record.outcome())
                 })?;
             }
@@ -161,8 +165,10 @@ impl Shard {
             Violation::unless(fits, Invariant::NoPartialCopies, || {
                 format!("{key} is at {value:?}, which is not its record")
             })?;
-            let home = key.shard(namespace, self.settings.shards);
-            Violation::unless(home == self.id, Invariant::NoPartialCopies, || format!("{key} belongs to {home}"))?;
+            let key_shard = key.shard(namespace, self.settings.shards);
+            Violation::unless(key_shard == self.id, Invariant::NoPartialCopies, || {
+                format!("{key} belongs to {key_shard}")
+            })?;
         }
         Ok(())
     }
@@ -392,11 +398,11 @@ impl Shard {
             if self.slabs.get(&new.grant()).is_some_and(|slab| slab.grant.purpose == Purpose::Load) {
                 continue;
             }
-            let of = |shard: &Self, at: &ValueRef| shard.slabs.get(&at.grant()).map(|slab| slab.copies(at.slot));
+            let copies_of = |shard: &Self, at: &ValueRef| shard.slabs.get(&at.grant()).map(|slab| slab.copies(at.slot));
             let (Some(was), Some(is)) = (before.resolved(*old), self.resolved(*new)) else { continue };
             let frame = |it: &Resolved| (it.version, it.kind, it.payload_bytes, it.payload_crc);
             let is_immovable = before.slabs.get(&old.grant()).is_some_and(|slab| self.is_immovable(slab, *old));
-            let kept = frame(&was) == frame(&is) && of(self, new) >= of(before, old) && !is_immovable;
+            let kept = frame(&was) == frame(&is) && copies_of(self, new) >= copies_of(before, old) && !is_immovable;
             Violation::unless(was.version != is.version || kept, Invariant::NoPartialCopies, || {
                 format!("{} changed or was pinned while moving from {old:?} to {new:?}", value.1)
             })?;

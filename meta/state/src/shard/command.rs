@@ -90,7 +90,7 @@ pub enum ShardCommand {
         /// The pin.
         pin: PinId,
     },
-    /// Grants a slab into which holders move copies within their own memory.
+    /// Grants a slab that its holders fill with existing values, from their own memory or from another holder's.
     GrantMove {
         /// The proposing meta node, recorded as the signer.
         meta: NodeId,
@@ -184,7 +184,7 @@ pub enum ShardOutcome {
     Want,
     /// Result of `Durable`, unless it grants a slab.
     Durable(DurableOutcome),
-    /// Result of [`ColdCommand::Enable`] and `EnableVersion10`.
+    /// Result of [`ColdCommand::Enable`], `EnableVersion10` and `EnableVersion11`.
     Enabled,
     /// Result of `History`.
     History,
@@ -288,7 +288,7 @@ pub struct GrantRequest {
     pub ttl: Duration,
 }
 
-/// A request for a slab to move values into. It needs no deduplication: an unused grant simply expires.
+/// A request for a slab to move or load values into. It needs no deduplication: an unused grant simply expires.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct MoveRequest {
     /// Namespace of the values.

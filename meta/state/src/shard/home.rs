@@ -139,6 +139,9 @@ impl Cycle {
 }
 
 /// Draws a home set by rendezvous hashing, and replaces the members that would evict early.
+///
+/// The nodes that rank next are *substitutes*. Each replaces the member with the shortest retention, if its own is much
+/// longer. Members that are still far below the median are left out.
 fn home_set(mut nodes: Vec<Entry<'_>>, seed: u64, homes: usize) -> Vec<Entry<'_>> {
     nodes.sort_by_cached_key(|(node, _)| Reverse(score(seed, *node, 1)));
     // Each node is a substitute in about eight sets. All nodes are thus in reach, but an empty one gets no stampede.

@@ -9,7 +9,7 @@
 //! A pin keeps its whole slab from eviction. Lookups therefore get only a share of the memory, and the leading runs
 //! that fit are pinned.
 
-use super::{Resolved, Shard, SlotRef, ValueRef, pins::is_term};
+use super::{Resolved, Shard, SlotRef, ValueRef, pins::is_valid_duration};
 use quarry_wire::{
     ids::{NamespaceId, Ordinal, PinId, SlotIndex, WriterId},
     key::Key,
@@ -90,7 +90,8 @@ impl Shard {
         for pin in release {
             self.release(owner, pin);
         }
-        let taken = if is_term(duration) { self.runs_within_limits(owner, &runs) } else { 0 };
+        // An invalid duration pins nothing.
+        let taken = if is_valid_duration(duration) { self.runs_within_limits(owner, &runs) } else { 0 };
         let is_current = |value: &ValueRef| self.slabs.get(&value.grant()).is_some_and(|it| it.copies(value.slot) > 0);
         let values: Vec<ValueRef> = runs[..taken].iter().flat_map(|run| run.values()).filter(is_current).collect();
         let pin = if values.is_empty() { None } else { Some(self.hold(owner, self.now.after(duration), values)) };
@@ -103,7 +104,7 @@ impl Shard {
         for pin in release {
             self.release(owner, pin);
         }
-        if !is_term(duration) {
+        if !is_valid_duration(duration) {
             return renew;
         }
         let mut ended = Vec::new();
@@ -123,7 +124,8 @@ impl Shard {
         }
         let share = self.memory.even_share(self.settings.shards) / 100 * LOOKUP_MEMORY_PERCENT;
         let mut bytes_left = share.saturating_sub(self.pins.totals.slab_bytes);
-        // The other half remains for the pins that cannot be cut short.
+        // Lookups get half of the pinned slots. The rest is for pins by key (`pins.rs`), which cannot take only a
+        // prefix.
         let mut slots_left =
             (PINNED_SLOTS_MAX / 2).saturating_sub(self.pins.totals.slots).min(KEYS_PER_CALL_MAX as u64);
         let mut counted = BTreeSet::new();

@@ -32,7 +32,7 @@ use quarry_wire::{
 use std::time::Duration;
 
 /// Whether `duration` is a whole number of milliseconds from 1 ms to [`PIN_MAX`].
-pub(super) fn is_term(duration: Duration) -> bool {
+pub(super) fn is_valid_duration(duration: Duration) -> bool {
     millis(duration) > 0 && duration <= PIN_MAX && duration.subsec_nanos().is_multiple_of(1_000_000)
 }
 
@@ -65,14 +65,14 @@ impl Shard {
     }
 
     fn admit_pin(&self, requested: &PinRequest) -> Result<(), PinRefusal> {
-        if !is_term(requested.duration) {
+        if !is_valid_duration(requested.duration) {
             return Err(PinRefusal::Duration { most: PIN_MAX, found: requested.duration });
         }
         if requested.keys.is_empty() || requested.keys.len() > KEYS_PER_PIN_MAX {
             let found = u32::try_from(requested.keys.len()).unwrap_or(u32::MAX);
             return Err(PinRefusal::Keys { most: count(KEYS_PER_PIN_MAX), found });
         }
-        let retry_after = |ends: Option<LogTime>| ends.map_or(Duration::ZERO, |end| end.since(self.now));
+        let retry_after = |next_end: Option<LogTime>| next_end.map_or(Duration::ZERO, |end| end.since(self.now));
         let PinLimits { per_owner, per_shard } = self.pin_limits();
         if self.pins.count_of(requested.owner) >= per_owner {
             let own = self.pins.by_id.values().filter(|pin| pin.owner == requested.owner);
@@ -112,6 +112,7 @@ impl Shard {
         Ok((value, current))
     }
 
+    /// Creates a pin on `values` until `end`. The caller has checked the limits.
     pub(super) fn hold(&mut self, owner: WriterId, end: LogTime, mut values: Vec<ValueRef>) -> PinId {
         values.sort_unstable();
         values.dedup();
@@ -140,7 +141,7 @@ impl Shard {
             }
             None => {}
         }
-        if !is_term(duration) {
+        if !is_valid_duration(duration) {
             return Err(RenewRefusal::Duration { most: PIN_MAX, found: duration });
         }
         let until = self.extend(owner, id, duration).ok_or(RenewRefusal::UnknownPin { pin: id })?;

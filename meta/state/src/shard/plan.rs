@@ -4,6 +4,8 @@
 //! weighted by free bytes. Within a node it uses first fit and prefers ranges that are not warm (see `warm.rs`), or best
 //! fit in a full cache. It spreads a grant's holders across zones, then hosts, but accepts a shared failure domain if
 //! there is no alternative. It uses only integer arithmetic, and visits no extent of a node that it does not choose.
+//!
+//! A slab gets `copies` holders if possible, and never fewer than `least`, the minimum for a commit.
 
 use super::{
     GrantRefusal, GrantRequest, Proposed, RequestOutcome, Shard, ShardCommand,
@@ -228,17 +230,17 @@ impl Planner<'_> {
         let planned = self.planned.get(&requested.namespace).copied().unwrap_or(0);
         if let Some((limit, _)) = shard.quota_of(requested.namespace) {
             let used = shard.quota_used(requested.namespace).saturating_add(planned);
-            let one = u64::from(requested.slot_size.0) * u64::from(copies);
-            if one > limit {
+            let value_bytes = u64::from(requested.slot_size.0) * u64::from(copies);
+            if value_bytes > limit {
                 // All copies can never fit, and only a lack of nodes justifies fewer copies.
-                return Err(GrantRefusal::Quota { limit, used, asked: one, comes_back: false });
+                return Err(GrantRefusal::Quota { limit, used, asked: value_bytes, comes_back: false });
             }
             let left = limit.saturating_sub(used);
             let unused = shard.unused.of_namespace(requested.namespace).saturating_add(planned);
             // Slabs are evicted whole, so each must be a small part of the quota. Subtracting the unused bytes keeps
             // their total near the same bound.
             let most = (limit / QUOTA_SLABS).saturating_sub(unused).max(limit / QUOTA_PARTS).min(left);
-            let slots = u32::try_from(most.checked_div(one).unwrap_or(0)).unwrap_or(u32::MAX).max(1);
+            let slots = u32::try_from(most.checked_div(value_bytes).unwrap_or(0)).unwrap_or(u32::MAX).max(1);
             requested.slots = SlotCount(requested.slots.0.min(slots));
         }
         (shard.admit_request(&requested, terms, usize::from(least)))
@@ -255,21 +257,21 @@ impl Planner<'_> {
         let bytes = slab_bytes(&requested);
         let found = u8::try_from(holders.len()).unwrap_or(u8::MAX);
         if found < least {
-            let one = u64::from(requested.slot_size.0);
+            let slot_bytes = u64::from(requested.slot_size.0);
             // Regions of forgotten nodes have length zero.
             let sizes = || shard.memory.regions.values().map(|region| extent_bytes(region.bytes));
-            if sizes().all(|bytes| bytes < one)
+            if sizes().all(|bytes| bytes < slot_bytes)
                 && let Some(most) = sizes().max().filter(|most| *most > 0)
             {
                 return Err(GrantRefusal::SlotSize { least: SLOT_BYTES_MIN, most, found: requested.slot_size });
             }
-            let found = u8::try_from(self.nodes_with_place(one).count()).unwrap_or(u8::MAX);
-            let NodeCounts { live, silent } = self.count_nodes(one, usize::from(least));
+            let found = u8::try_from(self.nodes_with_place(slot_bytes).count()).unwrap_or(u8::MAX);
+            let NodeCounts { live, silent } = self.count_nodes(slot_bytes, usize::from(least));
             let would_suffice = silent > 0 && found.saturating_add(silent) >= least;
             if would_suffice || live == 0 || live < usize::from(least) && shard.drained().next().is_some() {
                 return Err(GrantRefusal::TooFewNodes { needed: least, found, silent });
             }
-            return Err(GrantRefusal::NoSpace { needed: least, found, retry_after: self.retry_after(one) });
+            return Err(GrantRefusal::NoSpace { needed: least, found, retry_after: self.retry_after(slot_bytes) });
         }
         (shard.admit_quota(requested.namespace, bytes * u64::from(found), planned))
             .map_err(|refusal| self.adjust_quota_refusal(requested.namespace, refusal))?;
@@ -293,9 +295,9 @@ impl Planner<'_> {
         slab_bytes_max(room.bytes, room.unused).max(largest / EXTENT_PARTS).max(needed)
     }
 
-    /// The bytes of the largest slab that this node can take, if a slot has `one` bytes.
-    fn largest_slab(&self, room: &Room<'_>, one: u64) -> u64 {
-        self.vacancy(room).longest().min(self.slab_cap(room).max(one))
+    /// The bytes of the largest slab that this node can take, if a slot has `slot_bytes`.
+    fn largest_slab(&self, room: &Room<'_>, slot_bytes: u64) -> u64 {
+        self.vacancy(room).longest().min(self.slab_cap(room).max(slot_bytes))
     }
 
     /// Lowers the slot count to what the preferred holders can take. Otherwise a node with large free ranges would get
@@ -304,19 +306,19 @@ impl Planner<'_> {
         if self.preference.nodes.is_empty() {
             return;
         }
-        let one = u64::from(requested.slot_size.0);
-        for room in self.choose(one, copies.into(), |_| true) {
-            let fitting = self.largest_slab(&room, one) / one;
+        let slot_bytes = u64::from(requested.slot_size.0);
+        for room in self.choose(slot_bytes, copies.into(), |_| true) {
+            let fitting = self.largest_slab(&room, slot_bytes) / slot_bytes;
             requested.slots.0 = requested.slots.0.min(u32::try_from(fitting).unwrap_or(u32::MAX));
         }
     }
 
     /// Fails with `NotLentYet` if a slot fits on fewer than `needed` nodes and another node has memory to lend.
-    fn waits_for_memory(&self, one: u64, needed: u8) -> Result<(), GrantRefusal> {
-        let placed: BTreeSet<NodeId> = self.nodes_with_place(one).collect();
+    fn waits_for_memory(&self, slot_bytes: u64, needed: u8) -> Result<(), GrantRefusal> {
+        let placed: BTreeSet<NodeId> = self.nodes_with_place(slot_bytes).collect();
         let is_known_up = |node: NodeId| self.shard.memory.open_space(node).is_some();
         let more = self.lendable.iter().any(|(node, largest)| {
-            *largest >= one && !placed.contains(node) && !self.avoid.contains(node) && is_known_up(*node)
+            *largest >= slot_bytes && !placed.contains(node) && !self.avoid.contains(node) && is_known_up(*node)
         });
         let found = u8::try_from(placed.len()).unwrap_or(u8::MAX);
         if more && found < needed { Err(GrantRefusal::NotLentYet { needed, found }) } else { Ok(()) }
@@ -328,11 +330,12 @@ impl Planner<'_> {
         if places.len() >= usize::from(least) {
             return places;
         }
-        let one = u64::from(requested.slot_size.0);
-        let mut largest: Vec<u64> = self.rooms().map(|room| self.largest_slab(&room, one)).collect();
+        let slot_bytes = u64::from(requested.slot_size.0);
+        let mut largest: Vec<u64> = self.rooms().map(|room| self.largest_slab(&room, slot_bytes)).collect();
         largest.sort_unstable_by_key(|bytes| Reverse(*bytes));
+        // This is the largest slab that `least` nodes can all take.
         let on_all = usize::from(least).checked_sub(1).and_then(|last| largest.get(last)).copied().unwrap_or(0);
-        let slots = u32::try_from(on_all / one).unwrap_or(u32::MAX).min(requested.slots.0);
+        let slots = u32::try_from(on_all / slot_bytes).unwrap_or(u32::MAX).min(requested.slots.0);
         requested.slots = SlotCount(slots.max(1));
         let places = self.slab_places(requested, usize::from(most));
         if places.len() >= usize::from(least) { places } else { Vec::new() }
@@ -463,6 +466,7 @@ impl Planner<'_> {
     fn retry_after(&self, bytes: u64) -> Option<std::time::Duration> {
         let shard = self.shard;
         let usable = || self.rooms().filter(|room| room.space.largest_extent() >= bytes).map(|room| room.node);
+        // Waiting cannot help unless some node has an extent that is large enough.
         usable().next()?;
         let quarantined = usable()
             .flat_map(|node| shard.memory.quarantined_on(node, &NONE_DRAINING))

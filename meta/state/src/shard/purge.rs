@@ -77,7 +77,7 @@ pub(crate) struct Purges {
 
 impl Shard {
     pub(super) fn apply_purge(&mut self, command: PurgeCommand) -> ShardOutcome {
-        self.cold.since.get_or_insert(self.now);
+        self.enter_version_9();
         ShardOutcome::Purge(match command {
             PurgeCommand::Continue(namespace) => Ok(self.continue_purge(namespace)),
             PurgeCommand::Clear { request, namespace, after, drop_unuploaded } => {
@@ -135,7 +135,7 @@ impl Shard {
             self.purges.phases.remove(&namespace);
             return;
         };
-        self.cold.since.get_or_insert(self.now);
+        self.enter_version_9();
         self.purges.phases.insert(namespace, phase);
         if !phase.is_final() {
             return;

@@ -212,7 +212,7 @@ impl Shard {
     }
 
     /// Lazily lists the keys of `namespace` that start with `prefix` and follow `after`, in order. This includes the
-    /// values whose disk is away, so that a caller who deletes by a listing misses none.
+    /// values whose disk is unusable now, so that a caller who deletes by a listing misses none.
     pub fn list(&self, namespace: NamespaceId, prefix: &[u8], after: Option<&Key>) -> impl Iterator<Item = Listed<'_>> {
         // A prefix longer than any key matches nothing. An empty prefix starts at the lowest key.
         let least = if prefix.is_empty() { Key::new([0]) } else { Key::new(prefix) }.ok();

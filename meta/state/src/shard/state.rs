@@ -132,22 +132,22 @@ pub struct Shard {
     /// The slabs that may have `cache` values that are short of copies.
     #[serde(skip)]
     pub(super) losses: Losses,
-    /// Snapshots store this field separately, and only from version 7.
+    /// The durable values. Snapshots store this field separately, and only from version 7.
     #[serde(skip)]
     pub(super) durable: Durable,
-    /// Snapshots store this field separately, and only from version 8.
+    /// The objects. Snapshots store this field separately, and only from version 8.
     #[serde(skip)]
     pub(super) objects: Objects,
-    /// Snapshots store this field separately, and only from version 9.
+    /// What the eviction of cold slabs needs. Snapshots store this field separately, and only from version 9.
     #[serde(skip)]
     pub(super) cold: Cold,
-    /// Snapshots store this field separately, and only from version 9.
+    /// What reveals a rollback. Snapshots store this field separately, and only from version 9.
     #[serde(skip)]
     pub(super) history: History,
-    /// Snapshots store this field separately, and only from version 9.
+    /// The clears and deletes of namespaces. Snapshots store this field separately, and only from version 9.
     #[serde(skip)]
     pub(super) purges: Purges,
-    /// Snapshots store this field separately, and only from version 10.
+    /// The disk entries. Snapshots store this field separately, and only from version 10.
     #[serde(skip)]
     pub(super) tier: Tier,
     /// A snapshot's version stores this field.
@@ -248,9 +248,14 @@ impl Shard {
         }
     }
 
+    /// Raises the shard to state version 9, and records when it first did.
+    pub(super) fn enter_version_9(&mut self) {
+        self.cold.since.get_or_insert(self.now);
+    }
+
     /// Every command of state version 10 calls this first.
     pub(super) fn enter_version_10(&mut self) {
-        self.cold.since.get_or_insert(self.now);
+        self.enter_version_9();
         self.has_version_10 = true;
     }
 

@@ -1,6 +1,8 @@
 //! Encodes a shard as a snapshot, and decodes one, for Raft and for backups.
 //!
 //! Each state version appends fields (`snapshot.rs`). Indexes are not stored, so decoding rebuilds them.
+//!
+//! In these names, *cold* stands for all of state version 9, which introduced the eviction of cold slabs.
 
 use super::{
     Shard, ValueRef,

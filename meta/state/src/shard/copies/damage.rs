@@ -22,6 +22,7 @@ impl Shard {
         self.damaged(report).map(drop)
     }
 
+    /// The reported value, and the index of the damaged copy's holder in its grant.
     fn damaged(&self, report: &CheckedCopy) -> Result<(crate::shard::ValueRef, usize), CopyRefusal> {
         let value = self.values.get(&(report.namespace, report.key.clone())).ok_or(CopyRefusal::NotCurrent)?;
         let slab = &self.slabs[&value.grant()];
@@ -29,13 +30,14 @@ impl Shard {
         if record.version != report.version {
             return Err(CopyRefusal::NotCurrent);
         }
-        let place = slab.grant.holders.iter().position(|holder| {
+        let holder_index = slab.grant.holders.iter().position(|holder| {
             holder.region == report.region
                 && holder.incarnation == report.incarnation
                 && slab.grant.offset(holder, value.slot) == Some(report.offset)
         });
-        let is_committed = |place: &usize| matches!(slab.slot(*place, value.slot), Some(Slot::Committed { .. }));
-        let place = place.filter(is_committed).ok_or(CopyRefusal::NotThere)?;
+        let is_committed =
+            |holder_index: &usize| matches!(slab.slot(*holder_index, value.slot), Some(Slot::Committed { .. }));
+        let holder_index = holder_index.filter(is_committed).ok_or(CopyRefusal::NotThere)?;
         let committed = FrameHeader {
             namespace: report.namespace,
             key: record.key.clone(),
@@ -48,14 +50,14 @@ impl Shard {
         match (is_intact, self.pins.holds(*value)) {
             (true, _) => Err(CopyRefusal::Intact),
             (false, true) => Err(CopyRefusal::Pinned),
-            (false, false) => Ok((*value, place)),
+            (false, false) => Ok((*value, holder_index)),
         }
     }
 
     pub(in crate::shard) fn drop_copy(&mut self, report: &CheckedCopy) -> Result<DroppedCopy, CopyRefusal> {
-        let (value, place) = self.damaged(report)?;
+        let (value, holder_index) = self.damaged(report)?;
         let until = self.quarantine_until(&self.slabs[&value.grant()]);
-        self.release_slot(value.grant(), place, value.slot, SlotRelease::Quarantine(until));
+        self.release_slot(value.grant(), holder_index, value.slot, SlotRelease::Quarantine(until));
         let left = self.slabs[&value.grant()].copies(value.slot);
         self.drop_value_without_copy(value.grant(), value.slot);
         self.settle(value.grant());

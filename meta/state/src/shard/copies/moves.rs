@@ -35,7 +35,7 @@ const MOVE_BYTES_MAX: u64 = 8 << 20;
 const MOVE_ENTRIES_BYTES: usize = COMMAND_BYTES_MAX * 3 / 4;
 /// Encoded size of an entry, excluding its key.
 const MOVE_ENTRY_BYTES: usize = 112;
-/// The extents of a node that compaction examines in one round, and of all nodes whose contents it examines.
+/// One round of compaction considers this many extents per node, and examines the slabs of this many in all.
 const SPARSE_CHOICES: usize = 64;
 
 /// A value and its slot.
@@ -112,6 +112,7 @@ impl Shard {
         }))
     }
 
+    /// Decides the commit of a moved value, for which `valid_copies` holders have signed.
     pub(in crate::shard) fn validate_move(
         &self,
         namespace: NamespaceId,
@@ -220,15 +221,17 @@ impl Shard {
             if !needs_extent(space, *wanted, reclaim_nodes.contains(&node)) {
                 continue;
             }
-            let drained: u64 = self.memory.indexed_among(node, draining_extents).map(|held| held.free.total()).sum();
-            // The extents with the longest free ranges are likely the emptiest. A small node has no others than the first.
+            let excluded_free: u64 =
+                self.memory.indexed_among(node, draining_extents).map(|held| held.free.total()).sum();
+            // The extents with the longest free ranges are likely the emptiest. The lowest-numbered ones compete too,
+            // which on a small node are all.
             let emptiest = space.longest_ranges().take(SPARSE_CHOICES / 2).map(|range| range.at.extent);
             let first = self.memory.extents.range(extents_of(node)).take(SPARSE_CHOICES / 2).map(|(extent, _)| *extent);
             for extent in emptiest.chain(first).filter(|extent| self.memory.is_up(*extent) && !stuck.contains(extent)) {
                 let held = &self.memory.extents[&extent];
-                let own = if draining_extents.contains(&extent) { 0 } else { held.free.total() };
+                let own_free = if draining_extents.contains(&extent) { 0 } else { held.free.total() };
                 let live = held.live_bytes();
-                if live > 0 && space.totals.free - drained - own >= live {
+                if live > 0 && space.totals.free - excluded_free - own_free >= live {
                     candidates.insert((live, extent));
                 }
             }
@@ -255,10 +258,12 @@ impl Shard {
     }
 }
 
+/// Whether compaction should empty an extent of this node. It need not if one is *reclaimable*: without live bytes.
 fn needs_extent(space: &NodeSpace, wanted: Option<u64>, is_requested: bool) -> bool {
     let free = space.totals.free;
-    let misses = |bytes: u64| free >= bytes && space.largest_range() < bytes;
-    space.reclaimable.is_empty() && (is_requested || free >= 2 * space.largest_extent() || wanted.is_some_and(misses))
+    let is_too_fragmented_for = |bytes: u64| free >= bytes && space.largest_range() < bytes;
+    space.reclaimable.is_empty()
+        && (is_requested || free >= 2 * space.largest_extent() || wanted.is_some_and(is_too_fragmented_for))
 }
 
 /// How many values with these keys fit in one move or load grant.

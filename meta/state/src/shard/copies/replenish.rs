@@ -5,6 +5,8 @@
 //! uses only spare room: it stays above the watermarks at which eviction starts, in memory and in the quota.
 //!
 //! One scan builds a [`Backlog`], which the plans then consume. [`Shard::copy_losses`] shows when a new scan is due.
+//!
+//! The *reserve* is the free memory that stays with writers. To *borrow* is to ask the directory for another extent.
 
 use super::moves::{most_slots, move_entry};
 use crate::{
@@ -307,6 +309,8 @@ struct Planner<'a> {
 }
 
 impl Planner<'_> {
+    /// Plans a job for the last of `values`, and removes those that it takes. Returns `None` if the group lacks quota,
+    /// room, a source or a target now. Values that can no longer move are removed too, which sets `skipped`.
     fn step(&self, group: &Group, values: &mut Vec<SlotRef>, skipped: &mut bool) -> Option<Step> {
         let &Group { namespace, slot_size, .. } = group;
         let by_quota = self.quota_slots(group);
@@ -326,11 +330,12 @@ impl Planner<'_> {
         while movable.len() < CANDIDATES_MAX
             && let Some(place) = values.pop()
         {
-            match (self.movable)(place).filter(|found| found.copies.len() == group.copies) {
-                Some(found) => movable.push((place, found)),
+            match (self.movable)(place).filter(|resolved| resolved.copies.len() == group.copies) {
+                Some(resolved) => movable.push((place, resolved)),
                 None => *skipped = true,
             }
         }
+        // The values return to the backlog until it is known how many of them fit.
         values.extend(movable.iter().rev().map(|(place, _)| *place));
         if !full.is_empty() {
             return if movable.is_empty() { None } else { Some(Step::Borrow { nodes: full, slot_size }) };
@@ -338,7 +343,7 @@ impl Planner<'_> {
 
         let by_job = (self.limits.job_bytes / u64::from(slot_size.0)).max(1);
         let by_room = nodes.iter().map(|node| self.spare_slots(*node, group)).fold(by_quota.min(by_job), u64::min);
-        let by_size = most_slots(slot_size, movable.iter().map(|(_, found)| &found.key));
+        let by_size = most_slots(slot_size, movable.iter().map(|(_, resolved)| &resolved.key));
         let most = by_size.min(usize::try_from(by_room).unwrap_or(usize::MAX));
         let (slots, holders) =
             self.placer.move_places(self.at, slot_size, most, &nodes, &self.limits.draining_extents)?;
@@ -373,22 +378,23 @@ impl Planner<'_> {
     /// How many slots a move may take on `node`.
     fn spare_slots(&self, node: NodeId, group: &Group) -> u64 {
         let room = self.room(node);
-        let one = u64::from(group.slot_size.0);
+        let slot_bytes = u64::from(group.slot_size.0);
         if self.placer.move_places(self.at, group.slot_size, 1, &[node], &self.limits.draining_extents).is_none() {
             return 0;
         }
+        // Writers need no reserve on a node where they can borrow, or where they get no grants.
         if self.limits.lendable.contains_key(&node) || self.memory.is_drained(node) {
-            return room.free / one;
+            return room.free / slot_bytes;
         }
         let reserve = room.part(self.limits.reserve());
         let above_watermark = room.free.saturating_sub(reserve);
         if !group.holders.contains(&node) {
-            return above_watermark / one;
+            return above_watermark / slot_bytes;
         }
         // A present holder regains the memory after the quarantine, and eviction counts it as headroom throughout. The
         // move may therefore use half of the reserve, without which a full cache could never be copied.
         let uncounted = slab_bytes_max(room.free, self.unused.of_node(node));
-        above_watermark.max(room.free.saturating_sub(reserve / 2).min(uncounted)) / one
+        above_watermark.max(room.free.saturating_sub(reserve / 2).min(uncounted)) / slot_bytes
     }
 
     fn can_borrow(&self, node: NodeId, slot_size: SlotSize) -> bool {
@@ -400,8 +406,8 @@ impl Planner<'_> {
 
     /// How many values the quota has room for. The old and the new slots both count until the move is published.
     fn quota_slots(&self, group: &Group) -> u64 {
-        let one = u64::from(group.slot_size.0) * (group.copies as u64 + 1);
+        let bytes_per_value = u64::from(group.slot_size.0) * (group.copies as u64 + 1);
         let quota = self.policies.quota_left(group.namespace, self.limits.reserve());
-        quota.map_or(u64::MAX, |left| left.bytes.saturating_sub(left.headroom) / one)
+        quota.map_or(u64::MAX, |left| left.bytes.saturating_sub(left.headroom) / bytes_per_value)
     }
 }

@@ -35,13 +35,14 @@ impl RevokedValue {
             return Vec::new();
         }
         if self.is_pinned {
-            // A pinned copy cannot be dropped. A delete frees the key and leaves the memory to the pin.
+            // This crate has no randomness, so the value's slab and slot make the request ID distinct.
             let request = RequestId { at, random: self.place.number.rotate_left(32) ^ u64::from(self.place.slot.0) };
             let keys = vec![DeleteKey { key: key.clone(), expected: Some(version) }];
             return vec![ShardCommand::Delete { request, namespace, keys }];
         }
         let drop_copy = |&ResolvedCopy { region, incarnation, offset, .. }: &ResolvedCopy| {
             let key = key.clone();
+            // A report without a header counts as damage, so the shard drops the copy.
             ShardCommand::DropCopy(CheckedCopy { namespace, key, version, region, incarnation, offset, found: None })
         };
         copies.iter().map(drop_copy).collect()

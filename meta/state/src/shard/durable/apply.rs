@@ -61,6 +61,8 @@ impl Shard {
         for copy in &value.copies {
             self.order_forget(copy.node, value.page(key, copy).name);
         }
+        // A node may still offer an unlisted page of this version from before the restore. It must not become an
+        // orphan.
         if value.generation < self.generation {
             self.remember_removed(VersionId { namespace: key.0, key: key.1.clone(), version: value.version });
         }
@@ -74,7 +76,7 @@ impl Shard {
         }
     }
 
-    /// The current value of the page's key, if it has the page's version.
+    /// The current value of the page's key, if it has the page's version. Each value is one page, with the number 0.
     pub(super) fn value_of(&self, name: &PageName) -> Option<&Value> {
         self.durable.catalog.get(&catalog::key_of(name)).filter(|it| it.version == name.version && name.number == 0)
     }

@@ -6,6 +6,9 @@
 //!
 //! Moves cannot oscillate. The planner counts listed bytes, which change with that same command, and every move leaves
 //! its source at least as full as its target.
+//!
+//! A value's [`Spread`] is its wanted number of copies and its holders. Many values share one, so the planner examines
+//! the spreads before it scans any values.
 
 use super::{
     PlannedRepair, Report,
@@ -126,6 +129,7 @@ impl Shard {
             let route = movable.get(&value.spread()).and_then(|spread| self.route(spread, of_all_shards, &journals));
             let Some((source, target)) = route else { continue };
             let page = value.page(key, value.copy_on(source).expect("a route starts at a holder"));
+            // The page's write grant may still add a copy, so its holders are not final.
             if journals.keys().any(|node| self.awaited_holder(*node, &page.name).is_some()) {
                 continue;
             }
@@ -154,7 +158,8 @@ impl Shard {
 
     /// Whether a value has all its copies, and keeps their number and failure domains if `target` replaces `source`.
     fn may_move(&self, spread: &Spread, source: NodeId, target: NodeId) -> bool {
-        let counted = || spread.copies.iter().filter(|(node, round)| self.is_counted(*node, *round)).map(|it| it.0);
+        let counted =
+            || spread.copies.iter().filter(|(node, round)| self.is_counted(*node, *round)).map(|(node, _)| *node);
         let staying = || counted().filter(|node| *node != source);
         counted().count() >= usize::from(spread.wanted)
             && counted().any(|node| node == source)

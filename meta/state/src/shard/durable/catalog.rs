@@ -216,7 +216,12 @@ impl Catalog {
 
     /// Removes the copies on `node` from before `round`. Scans all values if there are any such copies.
     pub(super) fn unlist_before(&mut self, node: NodeId, round: u32) {
-        if !self.spreads.keys().flat_map(|spread| &spread.copies).any(|copy| copy.0 == node && copy.1 < round) {
+        if !self
+            .spreads
+            .keys()
+            .flat_map(|spread| &spread.copies)
+            .any(|&(holder, vouched_in)| holder == node && vouched_in < round)
+        {
             return;
         }
         let stale = self.values.iter().filter(|(_, value)| value.copy_on(node).is_some_and(|copy| copy.round < round));

@@ -1,4 +1,6 @@
 //! Invariant checks for durable values.
+//!
+//! Decoding a snapshot checks its state. A `step` check compares the states before and after a log entry.
 
 use super::{Durable, catalog::Catalog};
 use crate::{Invariant, Violation, shard::Shard};

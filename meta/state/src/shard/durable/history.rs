@@ -108,6 +108,7 @@ impl History {
         self.branches.at_or_before(&number).is_some_and(|(_, branch)| number <= branch.skipped_to)
     }
 
+    /// Whether this history has passed through `position`: the same branch made the change with that count.
     fn contains(&self, position: Position) -> bool {
         let made_by = || self.branches.values().take_while(|it| it.changes_before < position.changes).last();
         let is_passed = |branch: u64| position.changes < self.changes && made_by().is_some_and(|it| it.id == branch);
@@ -199,7 +200,7 @@ impl Shard {
     pub fn is_stray(&self, node: NodeId, name: &PageName) -> bool {
         self.is_unissued(name.grant)
             && self.history.repeated != self.generation
-            && self.has_heard(node)
+            && self.has_inventory_of(node)
             && !self.is_listed_orphan(node, name)
             && !self.is_ordered(node, name)
             && self.value_of(name).is_none_or(|value| !value.copies.iter().any(|copy| copy.is(node, name)))
@@ -217,7 +218,7 @@ impl Shard {
     pub fn must_judge(&self, testimony: &Testimony) -> bool {
         let &Testimony { node, position, .. } = testimony;
         // In each of these cases the node may offer orphans, whose names the shard needs.
-        let is_news = || !self.history.contains(position) || !self.has_heard(node) || self.has_lost_history();
+        let is_news = || !self.history.contains(position) || !self.has_inventory_of(node) || self.has_lost_history();
         self.keeps_history()
             && !self.is_retired(node)
             && !self.history.witnesses.contains(&node)
@@ -235,6 +236,7 @@ impl Shard {
         self.history.former_names.merge(&testimony.names);
     }
 
+    /// Whether the testimony proves a rollback, which makes its node a witness.
     fn shows_loss(&self, &Testimony { node, position, ref stray, .. }: &Testimony) -> bool {
         let history = &self.history;
         // The administrator has chosen to lose history by a second bootstrap or a restore.
@@ -245,10 +247,12 @@ impl Shard {
             return stray.as_ref().is_some_and(|name| self.is_stray(node, name));
         }
         let is_too_old = history.truncated_at().is_some_and(|(_, oldest)| position.changes <= oldest.changes_before);
-        // A node repeats an excused position until it receives a new one.
+        // A position from a forgotten branch or an earlier generation proves nothing. Nor does one that was judged
+        // harmless before, which the node repeats until it receives a new one.
         !is_too_old && position.generation >= self.generation && history.judged.get(&node) != Some(&position)
     }
 
+    /// Whether `node` was removed. The shard keeps the regions of such a node with length zero.
     fn is_retired(&self, node: NodeId) -> bool {
         self.memory.regions.range(regions_of(node)).any(|(_, it)| it.bytes == 0)
     }

@@ -85,6 +85,7 @@ impl Shard {
     ) -> Option<PlannedLoad> {
         let rooms = self.room();
         let room = |node: NodeId| rooms.get(&node).copied().unwrap_or_default();
+        // The pages are grouped by holder and size class. Each group has the largest slot that one of them needs.
         let mut groups: BTreeMap<(NodeId, u64), (SlotSize, Vec<Page>)> = BTreeMap::new();
         for key in keys.iter().map(|key| (namespace, key.clone())).filter(|key| !self.values.contains_key(key)) {
             let Some(value) = self.durable.catalog.get(&key) else { continue };

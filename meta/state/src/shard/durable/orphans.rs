@@ -79,20 +79,21 @@ impl Shard {
             shard == self.id && sequence.generation == self.generation && sequence.number <= self.sequence_last;
         is_issued
             && !self.may_have_skipped(sequence.number)
-            && (!self.is_restored() || self.has_heard(node) && self.durable.holders[&node].own_grants_from <= sequence)
+            && (!self.is_restored()
+                || self.has_inventory_of(node) && self.durable.holders[&node].own_grants_from <= sequence)
     }
 
     /// Whether the page is older than this shard, which was bootstrapped over existing journals. The node's first
     /// inventory offers all such pages. Writer IDs are random, so they tell the shard's own grants from reused IDs.
     pub(super) fn predates_bootstrap(&self, node: NodeId, name: &PageName) -> bool {
         let is_granted = self.grant(name.grant).is_some_and(|it| it.grant.writer == name.version.writer);
-        !self.is_restored() && !self.has_heard(node) && !is_granted
+        !self.is_restored() && !self.has_inventory_of(node) && !is_granted
     }
 
     /// Whether `node` may hold values from after the backup that the restored shard has not seen yet.
     #[must_use]
     pub fn may_have_unseen_orphans(&self, node: NodeId) -> bool {
-        self.durable.enabled && self.is_restored() && !self.has_heard(node)
+        self.durable.enabled && self.is_restored() && !self.has_inventory_of(node)
     }
 
     pub(super) fn is_restored(&self) -> bool {
@@ -100,7 +101,7 @@ impl Shard {
     }
 
     /// Whether `node` has finished an inventory in this generation.
-    pub(super) fn has_heard(&self, node: NodeId) -> bool {
+    pub(super) fn has_inventory_of(&self, node: NodeId) -> bool {
         self.durable.holders.get(&node).is_some_and(|holder| holder.own_grants_from.generation == self.generation)
     }
 
@@ -166,6 +167,7 @@ impl Shard {
         self.remember_removed(id.clone());
     }
 
+    /// Makes an orphan the current value of its key, and has its holders forget any surplus pages.
     fn adopt(&mut self, id: &VersionId) -> Result<(), OrphanRefusal> {
         if !self.is_durable(id.namespace) || self.is_deleted(id.namespace) {
             return Err(OrphanRefusal::UnknownNamespace { namespace: id.namespace });
@@ -201,6 +203,7 @@ impl Shard {
         Ok(())
     }
 
+    /// Keeps further pages of this version from becoming orphans, until all nodes have finished their inventories.
     pub(super) fn remember_removed(&mut self, id: VersionId) {
         self.durable.removed.insert(id, ());
         self.forget_removed_if_all_recovered();

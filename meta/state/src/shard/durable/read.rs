@@ -1,4 +1,6 @@
 //! Queries about the availability of durable values.
+//!
+//! The counts need no scan, because the catalog counts its values by [`Spread`]: their wanted copies and holders.
 
 use super::catalog::{ListedCopy, Spread, Value};
 use crate::shard::{Listed, Shard};
@@ -151,7 +153,7 @@ impl Shard {
     pub fn pages_on(&self, node: NodeId) -> HeldPages {
         let mut held = HeldPages::default();
         for (Spread { wanted, copies }, count) in self.durable.catalog.spreads() {
-            if copies.iter().any(|copy| copy.0 == node) {
+            if copies.iter().any(|(holder, _)| *holder == node) {
                 let others = copies.iter().filter(|(it, round)| *it != node && self.is_counted(*it, *round)).count();
                 held.pages += count;
                 held.needed += if others < usize::from(*wanted) { count } else { 0 };

@@ -2,6 +2,9 @@
 //!
 //! The target of a repair journals the page under a new name and offers it. The offer decides whether the copy is
 //! still needed, so a repair cannot conflict with a delete or a newer version.
+//!
+//! A value's [`Spread`] is its wanted number of copies and its holders. Many values share one, so the planner examines
+//! the spreads before it scans any values.
 
 use super::catalog::{Spread, Value, ValueKey};
 use crate::shard::{Shard, plan};
@@ -56,7 +59,7 @@ impl Shard {
         room.retain(|node, _| self.is_recovered(*node) && !self.is_drained(*node) && !limits.avoid.contains(node));
         let mut due: BTreeMap<usize, BTreeSet<&Spread>> = BTreeMap::new();
         for (spread, _) in self.durable.catalog.spreads() {
-            let has_target = room.keys().any(|node| spread.copies.iter().all(|copy| copy.0 != *node));
+            let has_target = room.keys().any(|node| spread.copies.iter().all(|(holder, _)| holder != node));
             if has_target && let Some(copies) = self.copies_if_due(spread, limits) {
                 due.entry(copies).or_default().insert(spread);
             }
@@ -77,7 +80,7 @@ impl Shard {
             self.journal_incarnation(*node).is_some() && !self.is_drained(*node) && !limits.avoid.contains(node)
         });
         let room_for = |spread: &Spread| {
-            let others = room.iter().filter(|(node, _)| spread.copies.iter().all(|copy| copy.0 != **node));
+            let others = room.iter().filter(|(node, _)| spread.copies.iter().all(|(holder, _)| holder != *node));
             self.copies_if_due(spread, limits).and_then(|_| others.map(|(_, free)| *free).max())
         };
         let catalog = &self.durable.catalog;
@@ -103,6 +106,7 @@ impl Shard {
         (!confirmed.is_empty() && staying < usize::from(spread.wanted)).then_some(confirmed.len())
     }
 
+    /// Chooses the source and target of one new copy, and subtracts it from `room`. `None` if it must wait.
     fn plan_repair(
         &self,
         key: &ValueKey,
@@ -113,7 +117,9 @@ impl Shard {
         let bytes = u64::from(value.slot_size(&key.1).0);
         let fits = |node: NodeId, free: u64| free >= bytes && value.copy_on(node).is_none();
         // While the journals are full, every plan visits every value, so this check precedes the hashing.
-        room.iter().find(|(node, free)| fits(**node, **free))?;
+        if !room.iter().any(|(node, free)| fits(*node, *free)) {
+            return None;
+        }
         // The grant number varies the choices between plans, so that one faulty node cannot block a repair.
         let draw = self.grants_issued() ^ u64::from(value.content.payload_crc);
         let confirmed = || value.copies.iter().filter(|copy| self.is_confirmed(copy.node, copy.round));

@@ -14,8 +14,10 @@ use quarry_wire::{
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Ruling {
     Unchanged(Verdict),
+    /// The catalog lists the page as a copy of its value.
     List,
     ListOrphan,
+    /// The node gets an order to forget the page.
     Order,
 }
 
@@ -108,6 +110,7 @@ impl Shard {
         }
     }
 
+    /// Decides about one page that `node` offers, without changing the state.
     fn rule(&self, node: NodeId, Page { name, content }: &Page) -> Ruling {
         if name.key.shard(name.namespace, self.settings.shards) != self.id {
             // The node uses the shard count from before a restore. Another shard may list this page.
@@ -125,6 +128,7 @@ impl Shard {
             if others.count() >= usize::from(value.wanted) && !self.has_lost_history() {
                 return Ruling::Order;
             }
+            // A node keeps one page per value: the first that it has vouched for in its current round.
             return match value.copy_on(node).filter(|own| own.round == self.round_of(node)) {
                 Some(own) if own.is(node, name) => Ruling::Unchanged(Verdict::Keep),
                 Some(_) => Ruling::Order,
@@ -135,6 +139,7 @@ impl Shard {
         if self.predates_bootstrap(node, name) {
             return Ruling::ListOrphan;
         }
+        // The page's grant is still open, so its commit may yet arrive.
         if self.awaited_holder(node, name).is_some() && !self.is_listed_orphan(node, name) {
             return Ruling::Unchanged(Verdict::Undecided);
         }

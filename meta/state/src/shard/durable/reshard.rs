@@ -33,10 +33,10 @@ impl Shard {
                 shard.enter_version_11();
             }
         }
-        let home = |namespace: NamespaceId, key: &Key| key.shard(namespace, count).0 as usize - 1;
+        let shard_index = |namespace: NamespaceId, key: &Key| key.shard(namespace, count).0 as usize - 1;
         for from in old {
             for (key, value) in from.durable.catalog.values() {
-                let to = &mut new[home(key.0, &key.1)];
+                let to = &mut new[shard_index(key.0, &key.1)];
                 let mut value = value.clone();
                 value.hold_end = value.hold_end.map(|end| now.after(end.since(from.now)));
                 for copy in &mut value.copies {
@@ -46,11 +46,11 @@ impl Shard {
             }
             for (node, holder) in &from.durable.holders {
                 for name in holder.orders.keys() {
-                    new[home(name.namespace, &name.key)].holder_mut(*node).orders.insert(name.clone(), ());
+                    new[shard_index(name.namespace, &name.key)].holder_mut(*node).orders.insert(name.clone(), ());
                 }
             }
             for id in from.durable.removed.keys() {
-                new[home(id.namespace, &id.key)].durable.removed.insert(id.clone(), ());
+                new[shard_index(id.namespace, &id.key)].durable.removed.insert(id.clone(), ());
             }
             from.reshard_objects(&mut new);
         }

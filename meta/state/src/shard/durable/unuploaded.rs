@@ -1,4 +1,7 @@
 //! The journal bytes of pages that await an upload, by node. The catalog keeps them in step with its copies.
+//!
+//! A *put* here is one version of an object. The catalog calls [`Unuploaded::count_if_page`] to subtract a value before
+//! it changes its copies, and again to add it afterwards.
 
 use super::catalog::{Value, ValueKey};
 use crate::ordered::Map;

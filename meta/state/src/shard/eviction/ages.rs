@@ -125,6 +125,8 @@ impl Queue {
         }
     }
 
+    /// Lists the oldest slabs down to `depth`, and leaves them queued. If the old part runs out or is below the
+    /// reserve, the window is *whole*: it lists all slabs. `part_of` says where a slab belongs now.
     fn window(&mut self, now: LogTime, depth: Depth, part_of: impl Fn(Ordinal) -> Part) -> Window {
         while let Some(Reverse((until, slab))) = self.young.peek().copied()
             && until <= now
@@ -274,6 +276,8 @@ fn prefetched<'a>(slabs: &'a [&'a Slab]) -> &'a [&'a Slab] {
 }
 
 impl SlabView<'_> {
+    /// Where `slab` belongs in the queue of `scope`. It is old once it has been unused for [`NEW_FOR`], and its
+    /// eviction would need no quarantine.
     fn part_of(&self, slab: &Slab, scope: Scope, now: LogTime, used: SlabUse, inherited: SlabUse) -> Part {
         let id = slab.grant.id.sequence;
         let bytes = scope.bytes_of(slab);

@@ -6,8 +6,11 @@
 //! last resolve a hot slab would look older than an unread one. The newest slabs of a namespace go last: they have no
 //! lease only because their readers have not come yet.
 //!
-//! A move is no use: its slab has the age that the leader carries over from its sources. A new leader knows no earlier
+//! A move does not count as a use: its slab inherits the age of its sources. A new leader knows no earlier
 //! uses, and orders those slabs by the versions of their values.
+//!
+//! A [`Scope`] is a node or a namespace that needs room, and its [`Window`] lists its oldest slabs. A *whole* window
+//! lists all of them.
 
 use super::{
     ages::{Scope, Window},
@@ -142,6 +145,7 @@ impl SlabView<'_> {
 }
 
 impl Slab {
+    /// When the slab was granted. A move does not count as a use, so its slab gets the earliest time.
     pub(in crate::shard) fn first_use(&self) -> LogTime {
         if self.grant.purpose == Purpose::Move {
             return LogTime(0);

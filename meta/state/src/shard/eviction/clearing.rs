@@ -2,6 +2,9 @@
 //!
 //! Slabs are offered oldest first. One that is smaller than a slot waits until its neighbours are free or offered too,
 //! and then all of them are chosen. With slots of one size, every offered slab is chosen at once.
+//!
+//! `headroom.rs` calls this while it plans. To *offer* a slab here is to allow its eviction, and to *clear* it is to
+//! count its memory as free.
 
 use super::candidates::Candidate;
 use crate::shard::memory::{holdings::Memory, space::Ranges};

@@ -3,6 +3,8 @@
 //! The quarantine of a victim counts from its own last lease, so a slab that was last read long ago is free at once.
 //! Only the leader knows the leases, and its command names their end. Pins are replicated, so this module remembers
 //! when they ended and apply enforces their quarantine itself (*Leases hold*).
+//!
+//! [`ColdCommand`] also has two commands that merely arrived with the same version: `Seal` and `MovePages`.
 
 use crate::{
     Feature,
@@ -73,7 +75,7 @@ pub(crate) struct Cold {
 
 impl Shard {
     pub(in crate::shard) fn apply_cold(&mut self, command: ColdCommand) -> ShardOutcome {
-        self.cold.since.get_or_insert(self.now);
+        self.enter_version_9();
         match command {
             ColdCommand::Enable => ShardOutcome::Enabled,
             ColdCommand::Evict { victims } => ShardOutcome::Evict(self.evict_cold(&victims)),
@@ -110,6 +112,7 @@ impl Shard {
         }
     }
 
+    /// Seals a grant, and releases those of `slots` that have no commit.
     fn abandon(&mut self, grant: GrantId, fill: SlotCount, slots: &[SlotIndex]) -> Result<SlotCount, SealRefusal> {
         let fill = self.seal(grant, fill)?;
         let id = grant.sequence;

@@ -44,6 +44,7 @@ impl Shard {
     /// How far a writer of `slot_size` may run ahead.
     #[must_use]
     pub fn advance_at(&self, pace: Pace, slot_size: SlotSize) -> Advance {
+        // `pace` is this shard's rate of grants. This estimates the bytes that all shards grant in `SLAB_TIME`.
         let of_cluster = pace.bytes_in(SLAB_TIME).saturating_mul(self.settings.shards.into());
         let view = self.slab_view();
         let written = Vec::from_iter(view.recent_grants().filter(|grant| grant.purpose == Purpose::Write));

@@ -204,7 +204,9 @@ impl<'a> Plan<'a> {
         }
     }
 
-    /// Deleted values do not justify emptying the cache, and fragments count as room unless a writer waits.
+    /// Whether a node may lose more slabs. It may not if its free bytes reach the high watermark, or if at least half
+    /// of it is free or in quarantine, as after many deletes. While a writer finds no slot, the free bytes are only
+    /// fragments, and do not count.
     fn may_evict(&self, supply: &Supply) -> bool {
         let soon = if self.is_short { 0 } else { supply.soon };
         soon < part(supply.lent, self.most.high) && soon + supply.later < part(supply.lent, self.most.high.max(500))
@@ -237,6 +239,7 @@ impl<'a> Plan<'a> {
                 let [low, _] = plan.watermarks(target, supply);
                 let during_wait = if target.is_paced && !is_cold { supply.pace.bytes_in(slab.wait) } else { 0 };
                 let needed = low.saturating_add(during_wait).min(part(supply.lent, plan.most.high));
+                // The cold slabs that remain can cover the grants during this slab's wait, but not the watermark.
                 needed.saturating_sub(cold.get(&node).copied().unwrap_or(0)).max(low)
             });
             if is_cold && !self.chosen.contains(&slab.id) {
@@ -301,6 +304,7 @@ impl EvictionPlanner<'_> {
         let largest = Target { index: 0, slot: demand.largest, bytes: least(demand.largest), is_paced: false };
         let typical = Target { index: 1, slot: demand.typical, bytes, is_paced: true };
         let mut plan = self.plan_round(&need, pace, rates, draining);
+        // Only the nodes that stay below the configured low watermark, in slots of the largest size, may need victims.
         plan.nodes.retain(|node, supply| {
             let low = part(supply.lent, plan.most.low);
             let usable = self.memory.slot_bytes_now(*node, largest.slot, draining, low);

@@ -339,8 +339,9 @@ impl<'a> EvictionPlanner<'a> {
         (!is_enough(left)).then_some(scope)
     }
 
-    /// Chooses the least recently used slabs that clear one slot on enough nodes. Chooses none if quarantined memory
-    /// and incoming extents already suffice. If too few nodes have such slabs among the candidates, it returns the others.
+    /// Chooses the least recently used slabs that clear one slot on as many nodes as a commit needs. Chooses none if
+    /// quarantined memory and incoming extents already suffice. If too few nodes can be cleared, it chooses none
+    /// either, and returns the nodes that need more candidates.
     fn victims_for_contiguous(
         &self,
         shortage: Shortage,
@@ -353,7 +354,7 @@ impl<'a> EvictionPlanner<'a> {
         let mut freed = BTreeMap::new();
         for candidate in candidates.iter().filter(|candidate| chosen.contains(&candidate.id)) {
             for (extent, start, length) in
-                candidate.slab.spans_of_copies().into_iter().filter(|it| self.memory.is_up(it.0))
+                candidate.slab.spans_of_copies().into_iter().filter(|(extent, ..)| self.memory.is_up(*extent))
             {
                 self.free_later(&mut freed, extent).put(start, length);
             }

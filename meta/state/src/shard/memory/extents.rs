@@ -79,8 +79,10 @@ impl Shard {
                 self.follow_removal(namespace.id, None);
                 // A new position tells the data nodes the name.
                 if namespace.policy.class == Class::Durable && !self.namespaces.contains_key(&namespace.id) {
+                    // Data nodes receive the names of namespaces with each new history position, so this makes one.
                     self.history.record_change();
                 }
+                // If the namespace wants more copies than before, its values need replenishing.
                 if self.namespaces.insert(namespace.id, namespace).is_some_and(|old| old.policy.copies < copies) {
                     self.find_short_slabs();
                     self.losses.record();

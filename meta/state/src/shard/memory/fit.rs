@@ -1,4 +1,6 @@
 //! Finds free memory on one node, at a cost that does not depend on the node's size.
+//!
+//! `draining` names extents that the shard is emptying to return them, and not draining nodes.
 
 use super::{
     holdings::Memory,
@@ -20,7 +22,8 @@ pub(in crate::shard) struct Vacancy<'a, F> {
     pub(in crate::shard) space: &'a NodeSpace,
     /// Whether the index's ranges of this extent may be used.
     pub(in crate::shard) is_usable: F,
-    /// Further ranges, in extents that are not usable in that sense.
+    /// The ranges that planned grants have left of their extents. The index does not know those grants yet, so
+    /// `is_usable` rejects their extents.
     pub(in crate::shard) others: Vec<FreeRange>,
 }
 

@@ -99,6 +99,7 @@ impl NodeSpace {
 
     /// The free bytes that whole slots can use. The count may stop once it has reached `enough`.
     pub(in crate::shard) fn slot_bytes(&self, slot: u64, enough: u64) -> u64 {
+        // Each range wastes less than one slot. This lower bound often saves the visit of all ranges.
         let mut usable = self.totals.free.saturating_sub((slot - 1).saturating_mul(self.ranges.len() as u64));
         if usable < enough {
             usable = self.ranges_for(slot).map(|range| range.bytes / slot * slot).sum();
@@ -287,6 +288,7 @@ impl Memory {
         } else if old.quarantined > 0 {
             space.quarantined.remove(&id);
         }
+        // An extent is reclaimable while all of it is free or quarantined. The second test is whether it was before.
         let unused = held.free.total() + quarantined;
         if unused == held.bytes {
             space.reclaimable.insert((held.bytes, id));

@@ -1,5 +1,7 @@
 //! Chooses where a new slab lies on given nodes. The planners of grants, moves and loads call it once they have chosen
 //! those nodes. It reserves nothing: apply validates each proposed place.
+//!
+//! A place is *cold* here if it overlaps no warm range, so that a grant there closes no writer's lane.
 
 use super::{fit::Vacancy, holdings::Memory, index::FreeRange};
 use crate::shard::{Proposed, Room, Shard, durable::LoadLimits, eviction::victims::HEADROOM_SLOTS};
@@ -72,6 +74,7 @@ impl Placer<'_> {
         None
     }
 
+    /// A place for `bytes` on `node`. It prefers the fullest extent, so that empty ones stay empty.
     fn move_place(&self, at: LogTime, bytes: u64, node: NodeId, excluded: &BTreeSet<ExtentId>) -> Option<Proposed> {
         let is_usable = |extent| !excluded.contains(&extent);
         let vacancy = Vacancy { space: self.memory.index.node(node)?, is_usable, others: Vec::new() };

@@ -16,7 +16,7 @@ impl Shard {
                 self.open_session(request, object, terms, ExtraTerms::default())
             }
             ObjectCommand::Multipart { object, step } => {
-                self.cold.since.get_or_insert(self.now);
+                self.enter_version_9();
                 self.apply_multipart(&object, step)
             }
             ObjectCommand::Name { object, offset, names } => self.name_objects(&object, offset, names).map(done),
@@ -66,20 +66,20 @@ impl Shard {
                 Ok(ObjectOutcome::Done)
             }
             ObjectCommand::Vanished { object, revision } => {
-                self.cold.since.get_or_insert(self.now);
+                self.enter_version_9();
                 self.record_vanished(&object, revision).map(done)
             }
             ObjectCommand::DeleteFound { request, object } => {
-                self.cold.since.get_or_insert(self.now);
+                self.enter_version_9();
                 self.delete_objects(request, object.namespace, &[object.key], Some(object.version), None)
             }
             ObjectCommand::DeleteIf { request, object: ObjectId { namespace, key, version }, is_found } => {
-                self.cold.since.get_or_insert(self.now);
+                self.enter_version_9();
                 let found = if is_found { Some(version) } else { None };
                 self.delete_objects(request, namespace, &[key], found, Some(version))
             }
             ObjectCommand::OpenWith { request, object, terms, extra } => {
-                self.cold.since.get_or_insert(self.now);
+                self.enter_version_9();
                 self.open_session(request, object, terms, extra)
             }
             ObjectCommand::WaitOut { object, revision, after, detail } => {

@@ -43,6 +43,8 @@ impl PartExtras {
 }
 
 impl Shard {
+    /// Records an attempt as the part `number`, unless a later attempt has that place. Later attempts have higher page
+    /// numbers. If the recorded attempt is a twin, the writer is first asked to compare their bytes.
     pub(super) fn record_later_part(
         &mut self,
         session: &mut Session,
@@ -50,21 +52,26 @@ impl Shard {
         digests: Digests,
         comparison: Comparison,
     ) -> ObjectResult {
-        let own = part.pages.first_page;
+        let own_first_page = part.pages.first_page;
         let mut inherited_name = None;
         if let Some(old) = session.attempts.recorded(number) {
-            let other = old.pages.first_page;
+            let recorded_first_page = old.pages.first_page;
             let name = session.extras_of(number).attempt(&old);
             let is_twin = (old.pages.length, old.checksum) == (part.pages.length, part.checksum);
-            let is_equal = is_twin && (other == own || comparison == Comparison::Equals(other));
-            if is_twin && !is_equal && ![Comparison::Skipped, Comparison::Differs(other)].contains(&comparison) {
-                return Err(ObjectRefusal::Twin(other));
+            let is_equal = is_twin
+                && (recorded_first_page == own_first_page || comparison == Comparison::Equals(recorded_first_page));
+            if is_twin
+                && !is_equal
+                && ![Comparison::Skipped, Comparison::Differs(recorded_first_page)].contains(&comparison)
+            {
+                return Err(ObjectRefusal::Twin(recorded_first_page));
             }
-            if other >= own {
+            // The recorded attempt is this one or a later one, and stays. Equal bytes still count as a success.
+            if recorded_first_page >= own_first_page {
                 if !is_equal {
                     return Err(ObjectRefusal::WrongPart(number));
                 }
-                self.drop_attempt(session, own);
+                self.drop_attempt(session, own_first_page);
                 return Ok(ObjectOutcome::PartNamed(old, name));
             }
             inherited_name = if is_equal { Some(name) } else { None };

@@ -1,4 +1,6 @@
 //! Invariant checks for objects.
+//!
+//! Decoding a snapshot checks its state. A `step` check compares the states before and after a log entry.
 
 use super::{Manifest, ObjectRecord, Objects, StoredDigests, StoredExtras, sessions::Sessions, table::Table};
 use crate::{Feature, Invariant, Violation, shard::Shard};
@@ -45,13 +47,13 @@ impl Shard {
         Violation::unless(is_valid, Invariant::NothingLeaks, invalid)?;
         Violation::unless(self.are_keeps_valid(record), Invariant::DurableMeansDurable, invalid)?;
         let Some(manifest) = &record.manifest else { return Ok(()) };
-        let is_pinned = record.awaits_upload() || manifest.state == UploadState::Never;
+        let needs_pages = record.awaits_upload() || manifest.state == UploadState::Never;
         let are_pages_right = if manifest.has_pages {
             manifest.state != UploadState::Expired
                 && manifest.hold_end.is_none_or(|end| end > self.now || record.is_hold_suspended())
                 && self.has_only_its_pages(record, manifest)
         } else {
-            !is_pinned
+            !needs_pages
                 && record.extras.parts.is_none()
                 && manifest.hold_end.is_none()
                 && Layout::new(manifest.length).is_some()
@@ -85,6 +87,8 @@ impl Shard {
             "the count of removals decreased".to_owned()
         })?;
         for record in before.objects.table.records().values() {
+            // The outer `None` means that the version has no record any more. A record without a manifest is a
+            // tombstone.
             let holds = match (&record.manifest, self.object_version(&record.id).map(|new| &new.manifest)) {
                 (_, None) | (None, Some(Some(_))) => self.removals() > before.removals(),
                 (_, Some(None)) => true,

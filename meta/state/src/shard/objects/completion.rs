@@ -1,4 +1,7 @@
 //! How a completion names its parts. A list of 10,000 would not fit a command, so it has their numbers and a hash.
+//!
+//! A *completion* is the request that publishes a multipart upload. The shard hashes its recorded parts in the same
+//! way, and compares.
 
 use super::Condition;
 use quarry_wire::object::{Digests, PARTS_MAX};

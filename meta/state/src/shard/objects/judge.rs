@@ -4,6 +4,8 @@
 //! [`ObjectRecord::inherited_uploads`], sends a HEAD to the origin, and calls [`ObjectRecord::judge`], in this order. No
 //! reply to a commit or a delete decides anything: only a HEAD does. The exception is the success of a small object's
 //! single request, which names the new ETag.
+//!
+//! A *commit* here is the request that makes an upload visible in the origin.
 
 use super::{Detail, ObjectCommand, ObjectRecord, OriginRequest, OriginRules, UploadEnd};
 use quarry_wire::{
@@ -73,6 +75,7 @@ impl ObjectRecord {
         let end = |end| NextStep::Propose(ObjectCommand::EndUpload { object: self.id.clone(), end });
         let is_earlier = |found: &SeenObject| found.uploaded_as.is_some_and(|(version, _)| self.inherits(version));
         match (&self.manifest, &seen.object) {
+            // The origin still has the version that this tombstone deletes, or an earlier one.
             (None, Some(found)) if found.version() == self.id.version || is_earlier(found) => {
                 // A bucket with suspended versioning gives every new object the ID "null".
                 let has_version_id = !matches!(found.version_id.as_str(), "" | "null");
@@ -83,6 +86,7 @@ impl ObjectRecord {
             {
                 end(UploadEnd::Uploaded { etag: found.etag.clone() })
             }
+            // No upload is wanted, so the record only waits for its unanswered requests.
             _ if self.is_abandoned() => NextStep::Propose(self.settle_or_defer(seen, rules)),
             (_, Some(found)) if !is_earlier(found) => end(UploadEnd::Conflict(describe(found))),
             _ if self.has_unsettled() => NextStep::Propose(self.wait_out(seen, rules)),

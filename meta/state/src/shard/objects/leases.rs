@@ -2,6 +2,8 @@
 //!
 //! A paused sender or a slow network can deliver a request after any deadline of Quarry's. Each request is therefore
 //! signed to end at a time of the origin's own clock, and that time is replicated before the request is sent.
+//!
+//! A *commit* here is the request that makes an upload visible in the origin.
 
 use quarry_wire::{
     object::OriginKind,
@@ -68,6 +70,7 @@ enum Precondition {
 }
 
 impl Precondition {
+    /// Whether this condition makes a late request harmless in such an origin, so that nobody need wait for its end.
     const fn holds(self, kind: OriginKind) -> bool {
         matches!((self, kind), (Self::Etag, OriginKind::Azure) | (Self::VersionId, _))
     }
@@ -140,9 +143,9 @@ impl Leases {
     pub(super) fn wait(&self, rules: &OriginRules, origin_ms: u64, sent_at: LogTime) -> Duration {
         let unguarded = self.unanswered.iter().filter(|lease| !lease.precondition.holds(rules.kind));
         let end = unguarded.map(|lease| lease.not_after_ms.saturating_add(millis(rules.margin()))).max();
-        let known = Duration::from_millis(end.unwrap_or(0).saturating_sub(origin_ms));
+        let recorded = Duration::from_millis(end.unwrap_or(0).saturating_sub(origin_ms));
         // Log time never runs faster than real time, so it measures the life of a forgotten lease.
         let forgotten = self.restored_at.map(|at| at.after(rules.request_ttl).after(rules.margin()).since(sent_at));
-        known.max(forgotten.unwrap_or_default())
+        recorded.max(forgotten.unwrap_or_default())
     }
 }

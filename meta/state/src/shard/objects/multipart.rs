@@ -4,6 +4,9 @@
 //! cannot enter another. Only an open attempt accepts pages, so a recorded part never changes.
 //!
 //! Keeps *Nothing leaks*: every page of an upload belongs to an open attempt or a recorded part.
+//!
+//! A *completion* chooses the parts and publishes them. The object then has a [`PartTable`], which lists the page
+//! numbers of each part in order.
 
 use super::{
     Comparison, Completion, CompletionTerms, NamedPart, ObjectId, ObjectOutcome, ObjectRecord, ObjectRefusal,
@@ -232,6 +235,7 @@ impl Shard {
         } else if self.objects.sessions.get(&id).is_some() {
             self.objects.sessions.insert(session);
         }
+        // The writer knows parts and not pages, so a refusal names the part that has the faulty page.
         published.map_err(|refusal| {
             let ObjectRefusal::WrongPage(index) = refusal else { return refusal };
             let page = PageMap::from(table).number(index);

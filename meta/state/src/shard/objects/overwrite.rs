@@ -103,6 +103,7 @@ impl Shard {
                 return if live == Some(expected) { Ok(()) } else { Err(ObjectRefusal::VersionMismatch(live)) };
             }
             Some(condition) if live.is_some() => condition == Condition::Any,
+            // The key has a tombstone. Clock 0 marks that of another program's object.
             Some(Condition::Any | Condition::Absent) => upload == UploadMode::Auto && record.id.version.clock.0 > 0,
         };
         if may_replace { Ok(()) } else { Err(ObjectRefusal::Exists(Arc::clone(record))) }
@@ -142,7 +143,8 @@ impl Shard {
         new
     }
 
-    /// The key of `id` has had a record, so a session can no longer rely on what a HEAD found before.
+    /// Turns `Found` into `Version` in the open sessions of the key of `id`, whose record was just removed. What their
+    /// HEAD found in the origin is outdated, so they must not succeed on a key without a record.
     pub(super) fn void_found(&mut self, id: &ObjectId) {
         let (namespace, anchor, _) = id.put();
         let sessions = self.objects.sessions.by_put().range((namespace, anchor, Version::default())..);
@@ -176,6 +178,8 @@ impl Shard {
         is_returned
     }
 
+    /// Records that the earlier uploads are aborted, and delays this one by `after`. Zero means that no earlier request
+    /// can take effect any more.
     pub(super) fn wait_out(
         &mut self,
         id: &ObjectId,

@@ -35,7 +35,8 @@ impl ObjectRecord {
         self.wants_upload() && self.failures == 0 && self.due_at.is_some_and(|at| at <= now) && !self.is_marker()
     }
 
-    /// Whether the origin was behind before this version became due. A single overwrite still cancels the upload.
+    /// Whether the origin was behind before this version became due: it has inherited `since` from a version that was
+    /// never uploaded. That takes repeated overwrites, so the first overwrite still cancels an upload.
     fn is_behind(&self) -> bool {
         self.due_at > Some(self.since)
     }

@@ -32,7 +32,7 @@ impl Shard {
         let now = new[0].now;
         let count = new[0].settings.shards;
         let shift = |at: LogTime| at.after(now.since(self.now));
-        let home = |ObjectId { namespace, key, .. }: &ObjectId| key.shard(*namespace, count).0 as usize - 1;
+        let shard_index = |ObjectId { namespace, key, .. }: &ObjectId| key.shard(*namespace, count).0 as usize - 1;
         for to in &mut *new {
             to.objects.enabled |= self.objects.enabled;
             to.objects.namespaces.extend(self.object_namespaces());
@@ -40,7 +40,8 @@ impl Shard {
         // The sessions own their pages until the new generation ends both.
         for mut session in Vec::<Session>::from(self.objects.sessions.clone()) {
             session.end = shift(session.end);
-            let to = &mut new[home(&session.id)];
+            let to = &mut new[shard_index(&session.id)];
+            // Only state version 9 stores extras. Setting `cold.since` raises the shard to that version.
             if session.extra != ExtraTerms::default() {
                 to.cold.since.get_or_insert(now);
             }
@@ -53,7 +54,7 @@ impl Shard {
             if let Some(manifest) = &mut record.manifest {
                 manifest.hold_end = manifest.hold_end.map(shift);
             }
-            let to = &mut new[home(&record.id)];
+            let to = &mut new[shard_index(&record.id)];
             // The backup may have caught this shard before it followed the others into state version 11.
             if to.supports(Feature::Keeps)
                 && !self.supports(Feature::Keeps)
@@ -75,7 +76,7 @@ impl Shard {
         for record in self.objects.replaced.records().values() {
             let shifted =
                 ObjectRecord { since: shift(record.since), due_at: record.due_at.map(shift), ..(**record).clone() };
-            new[home(&record.id)].objects.replaced.insert(Arc::new(shifted));
+            new[shard_index(&record.id)].objects.replaced.insert(Arc::new(shifted));
         }
     }
 }

@@ -2,6 +2,9 @@
 //!
 //! A key can have several sessions, so a dead writer never blocks its successor. The first to publish wins, unless
 //! a later one may overwrite.
+//!
+//! A multipart object has a [`PartTable`], which lists the page numbers of each part. Those begin at
+//! [`PART_PAGES_START`]. The pages of any other object are numbered from 0.
 
 use super::{
     Detail, ExtraTerms, Extras, Keeps, Leases, Manifest, ObjectId, ObjectOutcome, ObjectRecord, ObjectRefusal,
@@ -195,6 +198,7 @@ impl Shard {
         let page = PageKey::parse(&entry.key).ok_or(CommitRefusal::Purpose)?;
         let is_of_part = page.number >= PART_PAGES_START && self.supports(Feature::Multipart);
         let room = LARGEST.page(if is_of_part { 0 } else { page.number });
+        // A page must have no TTL of its own, because only its session or manifest may free it.
         let is_unheld = self.write_terms(grant.id.sequence).is_some_and(|terms| terms.hold.is_none());
         if !is_unheld || !(1..=room.end - room.start).contains(&entry.payload_bytes) {
             return Err(CommitRefusal::Purpose);
@@ -225,6 +229,7 @@ impl Shard {
         self.admit_put(id, upload, self.session_overwrite(id))
     }
 
+    /// Turns a session into a manifest. A retry returns that manifest, unless the object was deleted since.
     pub(super) fn publish_object(
         &mut self,
         id: &ObjectId,

@@ -1,4 +1,7 @@
 //! Stores and removes the records of objects for the commands in this folder, and keeps their pages and counters in step.
+//!
+//! A *replaced* version was overwritten, but keeps its pages in a table of its own until its upload ends
+//! (`replaced.rs`).
 
 use super::{ObjectId, ObjectRecord, ObjectRefusal, Objects};
 use crate::shard::{Shard, durable::PutId};
@@ -6,7 +9,8 @@ use quarry_wire::object::UploadState;
 use std::{collections::BTreeSet, sync::Arc};
 
 impl Shard {
-    /// A copy of the record of `id` for [`Shard::store`], if the statement `applies` to it.
+    /// A copy of the record of `id`, which the caller changes and passes to [`Shard::store`]. Fails with `Outdated`
+    /// unless the record meets the command's precondition, `applies`.
     pub(super) fn edit(
         &self,
         id: &ObjectId,

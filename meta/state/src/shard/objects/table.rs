@@ -33,11 +33,14 @@ pub(super) struct Table {
     holds: Set<(LogTime, RecordKey)>,
     /// The records that list each keeper.
     pub(super) kept: Map<Keeper, Set<RecordKey>>,
+    /// The objects that want an upload, by due time, without the markers.
     pub(super) uploads: Queue,
     pub(super) markers: Queue,
-    /// The sum of the markers' lists.
+    /// The bytes of the names that all markers list.
     pub(super) named_bytes: u64,
+    /// The records that need only a HEAD, by due time.
     pub(super) checks: Queue,
+    /// The uploaded objects that still have pages, by the time of their upload.
     pub(super) evictable: Queue,
     /// The objects that want an upload, by age.
     pub(super) backlog: Set<(LogTime, RecordKey)>,

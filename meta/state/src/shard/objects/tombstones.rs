@@ -57,6 +57,7 @@ impl Shard {
         self.end_replaced(&self.object(namespace, key)?.id.clone());
         let mut record = (**self.object(namespace, key)?).clone();
         let version = record.id.version;
+        // The origin can have neither this version nor an earlier one, so no tombstone is needed.
         if !record.exposed && !record.has_inheritance() {
             self.remove_record(&record.id);
             return Some(version);
@@ -96,6 +97,8 @@ impl Shard {
         self.store(record).id.version
     }
 
+    /// Postpones the next HEAD. `revision` is the one that the leader read before a successful HEAD, and `None` after a
+    /// failed one.
     pub(super) fn defer(
         &mut self,
         id: &ObjectId,
@@ -113,6 +116,7 @@ impl Shard {
         Ok(())
     }
 
+    /// Records that the origin neither has the object nor can still receive it. This ends a tombstone.
     pub(super) fn settle_object(&mut self, id: &ObjectId, revision: u64) -> Result<(), ObjectRefusal> {
         let mut record = self.edit(id, |it| it.is_abandoned() && it.revision == revision)?;
         if record.manifest.is_none() {

@@ -100,6 +100,7 @@ impl Shard {
         Ok(())
     }
 
+    /// Records a request lease, before the leader sends the request. The record's revision serves as its ID.
     pub(super) fn take_lease(
         &mut self,
         id: &ObjectId,
@@ -138,6 +139,8 @@ impl Shard {
         }
     }
 
+    /// Frees the pages of the objects whose TTL has ended. One that is never uploaded leaves no record, unless the
+    /// origin may have an earlier version, which would then be readable again.
     pub(super) fn end_object_holds(&mut self) {
         while let Some((_, record)) = self.objects.table.next_hold_end().filter(|(end, _)| *end <= self.now) {
             assert!(!record.is_kept(), "the index of holds omits kept objects");

@@ -1,6 +1,7 @@
 //! Applies each [`TierCommand`] on every replica, and keeps the disk entries in step with commits.
 //!
-//! A *marker* here is a value that marks a block group as cleared ([`is_marker`]).
+//! A *group marker* ([`is_marker`]) is a value whose existence hides the blocks of a cleared block group. Those blocks
+//! may outlast it on disk, so it keeps a disk entry even without a copy.
 
 use super::{DiskReport, Entry, Place, TierCommand, is_marker};
 use crate::{
@@ -53,6 +54,7 @@ impl Shard {
     fn follow_disk(&mut self, report: DiskReport) {
         let node = report.node;
         let is_replaced = self.disk_of(node) != report.id;
+        // Group markers get entries only while the shard has a disk, so the first disk catches up on them.
         if self.tier.disks.is_empty() {
             self.enter_markers();
         }
@@ -75,7 +77,8 @@ impl Shard {
         }
     }
 
-    /// Drops the copy at `place`. If the value is still in memory, it does not count as new a second time.
+    /// Drops the copy at `place`. If the value is still in memory, this marks its slab, so that its next spill counts
+    /// as a rewrite, which the backlog limits.
     fn overwrite(&mut self, place: Place) {
         let key = self.tier.lose(place);
         if self.supports(Feature::RewriteCredit)

@@ -8,6 +8,8 @@
 //!
 //! Keeps *Writes are bounded*: a value is written again only in a job that has new values, or at a stop, and only with
 //! the credit that new values have earned, byte for byte.
+//!
+//! A *stopping* node is shutting down. [`Backlog::stop`] fills its queues once with the slabs to save, and all are due.
 
 use super::{SpillTargets, SpilledFrame, Unspilled, Writing};
 use crate::shard::Shard;
@@ -63,7 +65,7 @@ struct NodeQueues {
     first: Queue,
     /// The slabs whose copies on disk are overwritten, or soon will be.
     again: Queue,
-    /// The namespaces that were left out of these queues.
+    /// The namespaces that were left out of these queues, because they had used up their share of the write limit.
     exhausted: BTreeSet<NamespaceId>,
     is_stopping: bool,
 }
@@ -108,6 +110,7 @@ impl Backlog {
         let disks = Vec::from_iter(state.tier.disks.values().map(|disk| disk.id));
         let drained = Vec::from_iter(state.drained());
         let before = self.queues.len();
+        // Queues are rebuilt if other namespaces are at their write limit now, or if their node is no longer stopping.
         self.queues.retain(|node, queues| {
             targets
                 .get(node)
@@ -215,7 +218,9 @@ impl Backlog {
         let new_bytes = job.bytes;
         let credit = self.credits.entry(node).or_default();
         // Rewrites spend credit. Unless the node stops, they also take only about half of the job.
-        let is_allowed = |before, after| (is_stopping || before < 2 * new_bytes) && after <= new_bytes + *credit;
+        let is_allowed = |bytes_before, bytes_after| {
+            (is_stopping || bytes_before < 2 * new_bytes) && bytes_after <= new_bytes + *credit
+        };
         job.fill(&mut queues.again, Writing::Again, |_| true, is_allowed);
         *credit -= job.bytes - new_bytes;
         job.slabs

@@ -31,7 +31,7 @@ pub enum TierCommand {
     GrantLoad {
         /// The proposing meta node, recorded as the signer.
         meta: NodeId,
-        /// The slab.
+        /// The namespace and size of the slab. Loads and moves use the same type.
         asked: MoveRequest,
         /// Its location.
         holder: Proposed,

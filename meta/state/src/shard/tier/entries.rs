@@ -119,7 +119,8 @@ impl Tier {
     pub(super) fn insert(&mut self, key: ValueKey, entry: Entry) {
         self.remove(&key);
         if let Some(place) = entry.place {
-            // An old image of a disk gives its positions out again.
+            // A disk that was restored from an older image writes to the same positions again, so another entry may
+            // still claim this place.
             self.lose(place);
             self.places.insert(place, key.clone());
             self.usage.entry(place.node).or_default().add(entry.content);
@@ -141,7 +142,7 @@ impl Tier {
         Some(entry)
     }
 
-    /// Drops the copy at `place`, and returns its key.
+    /// Drops the copy at `place`, and returns its key. A group marker keeps its entry, without a place.
     pub(super) fn lose(&mut self, place: Place) -> Option<ValueKey> {
         let key = self.places.get(&place)?.clone();
         let entry = self.remove(&key)?;

@@ -46,6 +46,7 @@ impl WriteGrace {
             return false;
         }
         let Some(filled_at) = state.slabs.get(&id).map(|slab| slab.filled_at()) else { return false };
+        // A slab whose regular write was due a whole grace ago gets no further time.
         let is_overdue = now >= filled_at.after(DELAY + GRACE);
         if is_overdue || state.unspilled(id, &self.disks, Writing::First).is_none() {
             return false;
@@ -55,6 +56,7 @@ impl WriteGrace {
             Some(_) | None => now,
         };
         self.hurry = Some(Hurry { since, until: now.after(HURRY_FOR) });
+        // The slab became due when it was filled or when the hurry began, whichever was later.
         now < filled_at.max(since).after(GRACE)
     }
 }

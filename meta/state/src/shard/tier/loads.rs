@@ -1,7 +1,10 @@
 //! Plans loads from disk. A value returns to the memory of the node that has it on disk, and keeps that copy.
 //!
 //! The leader calls [`Shard::plan_disk_load`] when readers ask for values that are only on disk. It proposes the grant,
-//! has the node fill the slab, and publishes the entries.
+//! has the node fill the slab, and publishes the values.
+//!
+//! Two kinds of entry meet here. A *disk entry* says where a value lies in a ring. A [`CommitEntry`] says which slot of
+//! the new slab will hold it.
 
 use super::{Tier, TierCommand};
 use crate::shard::{
@@ -21,7 +24,8 @@ use quarry_wire::{
 };
 use std::collections::BTreeSet;
 
-/// Each slab costs two log entries, and a long prompt has many GiB.
+/// The largest slab of a load. It is large because each slab costs two log entries, its grant and its publish, and the
+/// blocks of one long prompt have many GiB.
 const SLAB_BYTES_MAX: u64 = 32 << 20;
 
 /// A load grant to propose, and the entries to publish under it.
@@ -33,7 +37,7 @@ pub struct PlannedDiskLoad {
     pub disk: u64,
     /// One entry per slot, in slot order.
     pub entries: Vec<CommitEntry>,
-    /// The position of each on the disk, in ascending order.
+    /// The ring position of each slot's value, in ascending order.
     pub positions: Vec<u64>,
 }
 
@@ -55,7 +59,10 @@ impl Shard {
         LoadPlanner::new(self).loadable(namespace, key)
     }
 
-    /// Plans one load grant for the earliest of the distinct `keys` that share a node with room and a similar size.
+    /// Plans one slab for some of the distinct `keys`, which the meta node `meta` proposes at the log time `at`.
+    ///
+    /// The keys are grouped by node and size. The plan serves the first group whose node has room, with as many of its
+    /// leading keys as fit. Returns `None` if no key can be loaded now.
     #[must_use]
     pub fn plan_disk_load(
         &self,
@@ -92,6 +99,7 @@ impl<'a> LoadPlanner<'a> {
 
     /// Implements [`Shard::loadable`].
     fn loadable(&self, namespace: NamespaceId, key: &Key) -> Option<Loadable> {
+        let key_bytes = key.as_bytes().len();
         let key = (namespace, key.clone());
         let entry = self.tier.entries.get(&key)?;
         if self.values.contains_key(&key) {
@@ -99,7 +107,7 @@ impl<'a> LoadPlanner<'a> {
         }
         let node = self.tier.readable_place(self.memory, entry)?.node;
         let payload_bytes = entry.content.payload_bytes;
-        let slot_size = frame::slot_size(key.1.as_bytes().len(), payload_bytes)?;
+        let slot_size = frame::slot_size(key_bytes, payload_bytes)?;
         Some(Loadable { node, payload_bytes, slot_size })
     }
 
@@ -114,25 +122,36 @@ impl<'a> LoadPlanner<'a> {
     ) -> Option<PlannedDiskLoad> {
         let groups = self.groups(namespace, keys, &limits.avoid);
         let rooms = self.memory.room();
-        groups.into_iter().find_map(|Group { node, slot_size, keys }| {
-            let most = most_slots_in(SLAB_BYTES_MAX, slot_size, keys.iter().copied());
-            let (slots, holder) = self.placer.place_load(at, node, *rooms.get(&node)?, slot_size, most, limits)?;
+        for Group { node, slot_size, keys } in groups {
+            // The shard has no extent on a node that `rooms` omits.
+            let Some(&room) = rooms.get(&node) else { continue };
+            // The slab is limited by its bytes, and by the keys that fit into one publish.
+            let slots_max = most_slots_in(SLAB_BYTES_MAX, slot_size, keys.iter().copied());
+            // The placer leaves a reserve for writers, so it may offer fewer slots or none.
+            let placed = self.placer.place_load(at, node, room, slot_size, slots_max, limits);
+            let Some((slots, holder)) = placed else { continue };
+            let Some(disk) = self.tier.disk_of(node) else { continue };
+
             let entry_of = |key: &&Key| Some((*self.tier.entries.get(&(namespace, (*key).clone()))?, (*key).clone()));
-            let mut found = Vec::from_iter(keys.iter().take(slots.0 as usize).filter_map(entry_of));
+            let mut disk_entries = Vec::from_iter(keys.iter().take(slots.0 as usize).filter_map(entry_of));
             // The slots follow the order on disk, so that the node reads in one direction.
-            found.sort_by_key(|(entry, _)| entry.place);
-            let positions = found.iter().filter_map(|(entry, _)| Some(entry.place?.position)).collect();
-            let entries = (0..).map(SlotIndex).zip(found).map(|(slot, (entry, key))| {
+            disk_entries.sort_by_key(|(entry, _)| entry.place);
+            let positions = disk_entries.iter().filter_map(|(entry, _)| Some(entry.place?.position)).collect();
+            let entries = (0..).map(SlotIndex).zip(disk_entries).map(|(slot, (entry, key))| {
                 let Content { kind, payload_bytes, payload_crc } = entry.content;
+                // Despite this mode, a load replaces nothing: it applies only if the disk entry is still current.
                 CommitEntry { slot, key, version: entry.version, kind, payload_bytes, payload_crc, mode: Mode::Replace }
             });
+            // Loads and moves describe their slabs with the same type.
             let asked = MoveRequest { namespace, slot_size, slots, ttl: GRANT_TTL_MAX };
             let command = ShardCommand::Tier(TierCommand::GrantLoad { meta, asked, holder });
-            Some(PlannedDiskLoad { command, disk: self.tier.disk_of(node)?, entries: entries.collect(), positions })
-        })
+            return Some(PlannedDiskLoad { command, disk, entries: entries.collect(), positions });
+        }
+        None
     }
 
-    /// Groups the loadable `keys` by node and similar size. The groups are in the order of their first keys.
+    /// Groups the loadable `keys` by node and [`size_class`]. The slots of a slab are equal, so a class spans at most a
+    /// quarter in size. The groups are in the order of their first keys.
     fn groups<'k>(&self, namespace: NamespaceId, keys: &'k [Key], avoid: &BTreeSet<NodeId>) -> Vec<Group<'k>> {
         let mut groups: Vec<Group<'k>> = Vec::new();
         for key in keys {

@@ -1,4 +1,4 @@
-//! Moves values from the disk of a retiring node to other disks. They pass through no node's registered memory.
+//! Moves values from the disk of a draining node to other disks. They pass through no node's registered memory.
 //!
 //! The leader passes over the disk from its newest frame to its oldest. It plans a batch with [`Shard::plan_disk_move`],
 //! has the target copy the frames, and proposes their new positions.
@@ -43,7 +43,7 @@ pub struct DiskMoveBatch {
     pub disks: Option<DiskMove>,
     /// The frames to copy, in ascending order.
     pub frames: Vec<DiskFrame>,
-    /// The lowest position that was examined.
+    /// The lowest position that was examined, which is the `end` of the next batch.
     pub reached: u64,
 }
 
@@ -66,7 +66,7 @@ impl Tier {
     ) -> Option<DiskMoveBatch> {
         let source_disk = self.disk_of(source)?;
         let mut ranked = Vec::from_iter(targets.iter().filter(|(node, it)| **node != source && !it.is_stopping));
-        // Hashing the position spreads the batches evenly over the targets.
+        // `score` hashes the position with each node. All have the same weight, so the batches spread evenly.
         ranked.sort_by_cached_key(|(node, _)| score(end, **node, 1 << 20));
         let mut batch = DiskMoveBatch { disks: None, frames: Vec::new(), reached: end };
         let mut total = 0;

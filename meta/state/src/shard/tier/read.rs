@@ -1,4 +1,7 @@
 //! Queries about the disk tier, for reads, the leader's jobs and status reports, and the check of its invariants.
+//!
+//! A *group marker* ([`is_marker`]) is a value whose existence hides the blocks of a cleared block group. Those blocks
+//! may outlast it on disk, so it keeps a disk entry even without a copy.
 
 use super::{DiskReport, DiskUsage, Entry, Place, Tier, TierCommand, is_marker};
 use crate::{
@@ -16,7 +19,8 @@ impl Shard {
         if is_current { None } else { Some(TierCommand::Disk(report)) }
     }
 
-    /// The entry of `key`, if it counts as a value. One whose disk is away does not, so that the key can be put again.
+    /// The disk entry of `key`, if it counts as a value. It does not while its disk is offline or its node is down or
+    /// draining: nobody can read the value then, so writers must be able to create the key again.
     pub(in crate::shard) fn on_disk(&self, key: &ValueKey) -> Option<&Entry> {
         let entry = self.tier.entries.get(key)?;
         if is_marker(&key.1) || self.tier.readable_place(&self.memory, entry).is_some() { Some(entry) } else { None }

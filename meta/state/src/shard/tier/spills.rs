@@ -1,6 +1,10 @@
 //! Plans spills: which frames of a slab one of its holders should write to its disk.
 //!
 //! The leader's backlog (`backlog.rs`) calls this to queue a slab, and again to fill a job. Planning changes no state.
+//!
+//! A value needs one copy on disk, at any of its holders. The ring overwrites that copy in time, so a value that is
+//! still in memory may be written again. [`Writing`] tells the two cases apart, because the backlog bounds the wear of
+//! a drive: each byte of a first write earns the credit for one byte of a rewrite.
 
 use super::{Place, Tier};
 use crate::{
@@ -34,7 +38,7 @@ pub struct SpillTarget {
     pub frame_bytes_max: u64,
     /// The names of the namespaces that must not go to this disk.
     pub memory_only: BTreeSet<String>,
-    /// Whether the node is about to stop.
+    /// Whether the node is shutting down, and waits for its values to be saved to this disk.
     pub is_stopping: bool,
     /// The namespaces that have used up their share of the write limit.
     pub exhausted: BTreeSet<NamespaceId>,
@@ -49,9 +53,9 @@ impl SpillTarget {
 /// Why a value is written to a disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Writing {
-    /// It is new, has moved off a draining node, or has lost its disk.
+    /// The value is new, or its copy was on a disk that is gone or whose node is draining. This write earns credit.
     First,
-    /// Its copy on disk is overwritten, or soon will be.
+    /// The ring has overwritten the value's copy, or soon will. This write spends credit.
     Again,
 }
 
@@ -67,7 +71,8 @@ pub struct Unspilled {
     pub node: NodeId,
     /// Its bytes at that holder.
     pub bytes: u64,
-    /// Whether it may be evicted early: for its namespace's quota, or because a move has given it an old slab's age.
+    /// Whether it skips the backlog's delay, because eviction may reach it early. That holds under a quota, and for the
+    /// slab of a move, which is as old as the slabs that its values came from.
     pub is_urgent: bool,
 }
 
@@ -94,7 +99,7 @@ impl SpilledFrame {
     }
 }
 
-/// A holder that could spill a slab. The planner chooses the greatest.
+/// A holder that could spill a slab. The planner chooses the greatest, comparing the fields in order.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct RankedHolder {
     is_stopping: bool,
@@ -104,7 +109,9 @@ struct RankedHolder {
 }
 
 impl Shard {
-    /// Chooses the holder that should write the slab `id`, if there is something to write. It prefers a stopping node.
+    /// Chooses the holder that should write the slab `id`. It prefers a stopping node, whose memory is about to go.
+    ///
+    /// Returns `None` if the slab needs no write of the kind `writing`, or no holder's disk accepts it.
     #[must_use]
     pub fn unspilled(&self, id: Ordinal, targets: &SpillTargets, writing: Writing) -> Option<Unspilled> {
         SpillPlanner::new(self).unspilled(self, id, targets, writing)
@@ -146,6 +153,7 @@ impl<'a> SpillPlanner<'a> {
         let slab = self.slabs.get(&id).filter(|slab| slab.grant.class == Class::Cache)?;
         let grant = &slab.grant;
         let namespace = policies.namespace(grant.namespace)?;
+        // An open grant is queued before its values arrive. A load is not, because its values come from a disk.
         let may_get_values = writing == Writing::First && slab.phase.is_live() && grant.purpose != Purpose::Load;
         let holders = grant.holders.iter().enumerate().filter_map(|(index, holder)| {
             let node = holder.region.node;
@@ -176,11 +184,11 @@ impl<'a> SpillPlanner<'a> {
         targets: &'a SpillTargets,
         writing: Writing,
     ) -> impl Iterator<Item = SpilledFrame> {
-        let found =
+        let slab_and_holder_index =
             self.slabs.get(&grant.sequence).filter(|slab| slab.grant.id == grant).and_then(|slab| {
                 Some((slab, slab.grant.holders.iter().position(|holder| holder.region.node == node)?))
             });
-        found.into_iter().flat_map(move |(slab, index)| {
+        slab_and_holder_index.into_iter().flat_map(move |(slab, index)| {
             let namespace = slab.grant.namespace;
             let holder = &slab.grant.holders[index];
             self.wanted_slots(slab, index, targets, writing).filter_map(move |(slot, record)| {
@@ -218,12 +226,17 @@ impl<'a> SpillPlanner<'a> {
     fn writing_of(self, slab: &Slab, record: &Record, targets: &SpillTargets) -> Option<Writing> {
         let entry = self.tier.entries.get(&(slab.grant.namespace, record.key.clone()));
         let Some(Place { node, position }) = entry.and_then(|entry| entry.place) else {
+            // The value has no copy on disk. The shard remembers only per slab that a ring has overwritten a copy, so
+            // all such values of a marked slab count as rewrites.
             return Some(if slab.is_overwritten { Writing::Again } else { Writing::First });
         };
+        // A draining node gets no slab to load into, so a moved value needs a copy on another disk.
         if slab.grant.purpose == Purpose::Move && self.memory.is_drained(node) {
             return Some(Writing::First);
         }
-        // A copy on a disk that is away counts, or each restart would make the other holders write everything.
-        if position < targets.get(&node)?.stale_before { Some(Writing::Again) } else { None }
+        // A copy on a disk that takes no writes now still counts. Otherwise each restart of its node would make the
+        // other holders write everything.
+        let is_stale = targets.get(&node).is_some_and(|target| position < target.stale_before);
+        if is_stale { Some(Writing::Again) } else { None }
     }
 }

@@ -111,8 +111,8 @@ impl Shard {
 
     pub(in crate::shard) fn publish(&mut self, publish: &Publish) -> Vec<CommitOutcome> {
         let id = publish.grant.sequence;
-        let known = |slab: &&CowArc<Slab>| slab.grant.id == publish.grant && slab.phase != Phase::Forgotten;
-        if self.slabs.get(&id).filter(known).is_none() {
+        let has_outcomes = |slab: &&CowArc<Slab>| slab.grant.id == publish.grant && slab.phase != Phase::Forgotten;
+        if self.slabs.get(&id).filter(has_outcomes).is_none() {
             let unknown = CommitRefusal::UnknownGrant { grant: publish.grant };
             return vec![Err(unknown); publish.entries.len()];
         }
@@ -163,6 +163,8 @@ impl Shard {
         accepted
     }
 
+    /// Applies the entry at `index` of a publish to the slab `id`. A repeated entry gets its first outcome, and may add
+    /// the copies of holders that confirmed late.
     fn commit(&mut self, id: Ordinal, index: usize, entry: &CommitEntry, accepted: &[AttestedBatch]) -> CommitOutcome {
         let slab = &self.slabs[&id];
         if entry.slot.0 >= slab.grant.slots.0 {
@@ -187,7 +189,7 @@ impl Shard {
             if purpose == Purpose::Write {
                 self.supersede_on_disk(&value, entry);
             }
-            self.commit_pages(id, entry, valid_copies.iter().map(|copy| copy.0));
+            self.commit_pages(id, entry, valid_copies.iter().map(|(holder, ..)| *holder));
             if !self.is_bulk(id) {
                 if let Some(old) = self.values.insert(value, ValueRef::new(id, entry.slot)) {
                     self.retire(old);
@@ -203,7 +205,8 @@ impl Shard {
         outcome
     }
 
-    /// The holders that attested this entry and at which the slot is still granted.
+    /// The holders that attested this entry and at which the slot is still granted. Each is given by its index in the
+    /// grant, its signed batch and the entry's leaf there.
     fn valid_copies(
         &self,
         id: Ordinal,
@@ -273,7 +276,7 @@ impl Shard {
         let namespace = self.slabs[&id].grant.namespace;
         let here = ValueRef::new(id, entry.slot);
         let valid_copies = self.valid_copies(id, index, entry, accepted);
-        self.join_pages(id, entry, valid_copies.iter().map(|copy| copy.0));
+        self.join_pages(id, entry, valid_copies.iter().map(|(holder, ..)| *holder));
         if self.values.get(&(namespace, entry.key.clone())) == Some(&here) {
             self.make_copies(id, entry.slot, &valid_copies);
         }

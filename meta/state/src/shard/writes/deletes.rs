@@ -38,7 +38,8 @@ impl Shard {
         if self.holds_objects(namespace) {
             return Err(DeleteRefusal::NotFound);
         }
-        // A value whose disk is away must not return with it.
+        // `version` ignores a value whose disk is unusable now. It must be deleted too, or it would return with the
+        // disk.
         let on_disk = || Some(self.tier.entries.get(&(namespace, target.key.clone()))?.version);
         let version = self.version(namespace, &target.key).or_else(on_disk).ok_or(DeleteRefusal::NotFound)?;
         if let Some(expected) = target.expected.filter(|expected| *expected != version) {

@@ -4,6 +4,9 @@
 //! Last copies go first, the most recently used slab first. They take free memory, then borrow, then evict colder slabs,
 //! and are dropped if none is left. A value with a copy elsewhere takes only spare memory, and otherwise stays: a second
 //! copy is not worth another value. Quotas do not apply, because a drain adds no value.
+//!
+//! To *borrow* is to ask the directory for another extent. A value of the backlog is *outdated* if it can no longer
+//! move as scanned, for example because it was deleted. A slab is *colder* than another if its last use is earlier.
 
 use super::{Backlog, Group, Recency, Source, consume};
 use crate::{
@@ -32,7 +35,8 @@ use std::{
 
 /// Maximum values that one plan looks up.
 const CANDIDATES_MAX: usize = 256;
-/// A job of this size takes no further slab, because a slab has only one age.
+/// A job of this size takes no values from a further slab. Its values share one new slab, and thus one age for
+/// eviction, so only small slabs are merged.
 const MERGE_BYTES: u64 = 1 << 20;
 /// One step evicts for at most 1/N of the targets' memory. Leased victims then share one wait for their quarantine.
 const EVICTION_DIVISOR: u64 = 16;
@@ -44,7 +48,7 @@ const VICTIM_SLOTS_MAX: usize = 16_384;
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Limits {
-    /// The configured watermarks. Without eviction, a drain neither evicts nor drops.
+    /// The configured watermarks. A low watermark of 0 turns eviction off, and a drain then neither evicts nor drops.
     pub configured: Watermarks,
     /// The watermarks in effect.
     pub watermarks: Watermarks,
@@ -60,7 +64,8 @@ pub struct Limits {
     pub incoming: BTreeMap<NodeId, u64>,
     /// Jobs are in flight. Their slabs must not be dropped.
     pub is_busy: bool,
-    /// The drain has waited for longer than any quarantine, so writers take the memory that comes free.
+    /// Whether the drain has waited for longer than any quarantine. Writers are then taking the memory that comes free,
+    /// so it stops waiting for that.
     pub is_overdue: bool,
 }
 
@@ -235,21 +240,22 @@ impl Planner<'_> {
 
     /// Examines the values for one job, beginning with the most recently used slab.
     fn next_values(&self, sources: &[Source]) -> NextValues {
-        let most = usize::try_from(self.limits.job_bytes / self.slot()).unwrap_or(usize::MAX).clamp(1, CANDIDATES_MAX);
+        let values_max =
+            usize::try_from(self.limits.job_bytes / self.slot()).unwrap_or(usize::MAX).clamp(1, CANDIDATES_MAX);
         let mut values = Vec::new();
         let mut seen = 0;
         for source in sources.iter().rev() {
-            if seen == most || seen as u64 * self.slot() >= MERGE_BYTES {
+            if seen == values_max || seen as u64 * self.slot() >= MERGE_BYTES {
                 break;
             }
             let grant = GrantId { shard: self.shard, sequence: source.recency.slab };
-            for slot in source.slots.iter().take(most - seen) {
+            for slot in source.slots.iter().take(values_max - seen) {
                 seen += 1;
                 let place = SlotRef { grant, slot: *slot };
-                if let Some(found) = (self.movable)(place)
-                    && found.copies.len() == self.group.holders.len()
+                if let Some(resolved) = (self.movable)(place)
+                    && resolved.copies.len() == self.group.holders.len()
                 {
-                    values.push(NextValue { value: (place, found), consumed: seen });
+                    values.push(NextValue { value: (place, resolved), consumed: seen });
                 }
             }
         }
@@ -267,17 +273,19 @@ impl Planner<'_> {
             let incapable = || holders().next().map_or(Obstacle::NoTarget, Obstacle::Incapable);
             return Err(holders().find(fails).map_or_else(incapable, Obstacle::Failing));
         };
+        // Apply would refuse a grant in a deleted namespace, or with more holders than the namespace has copies.
         if self.policies.namespace(group.namespace).is_none_or(|it| usize::from(it.policy.copies) < group.holders.len())
         {
             return Err(Obstacle::NoTarget);
         }
-        let large: BTreeSet<NodeId> = self
+        let with_large_extents: BTreeSet<NodeId> = self
             .memory
             .open_nodes()
             .filter(|(_, it)| it.extent_bytes_max >= self.slot())
             .map(|(node, _)| node)
             .collect();
-        let others = large.difference(&group.holders).copied().filter(|node| !limits.incapable.contains(node));
+        let others =
+            with_large_extents.difference(&group.holders).copied().filter(|node| !limits.incapable.contains(node));
         let (failing, candidates): (Vec<NodeId>, Vec<NodeId>) = others.partition(fails);
         if candidates.is_empty() {
             return Err(failing.first().map_or(Obstacle::NoTarget, |node| Obstacle::Failing(*node)));
@@ -320,7 +328,8 @@ impl Planner<'_> {
         Some(Job { plan, source: nodes.source, targets, group: group.clone(), consumed })
     }
 
-    /// The least harmful way to get room for the next values.
+    /// The least harmful way to get room for the next values. `None` if it has used up `sources` without finding a slab
+    /// that it may drop.
     fn make_room(&self, nodes: &Nodes, sources: &mut Vec<Source>, victims: &mut Vec<Recency>) -> Option<Step> {
         let Self { limits, group, .. } = *self;
         let full: BTreeSet<NodeId> =
@@ -337,6 +346,7 @@ impl Planner<'_> {
         if let Some(node) = group.holders.intersection(&limits.failing).chain(with_room).next() {
             return Some(Step::Leave(Obstacle::Failing(*node)));
         }
+        // Only last copies justify an eviction, and only on the nodes that would receive them.
         if !group.is_last || limits.configured.low == 0 || nodes.staying.iter().any(|node| full.contains(node)) {
             return Some(Step::Leave(Obstacle::NoRoom));
         }
@@ -360,9 +370,9 @@ impl Planner<'_> {
 
     /// Takes the coldest slabs on `targets` from `victims`, each for values that are hotter than it.
     fn colder_slabs(&self, targets: &BTreeSet<NodeId>, sources: &[Source], victims: &mut Vec<Recency>) -> Vec<GrantId> {
-        let most = targets.iter().map(|node| self.room(*node).lent).sum::<u64>() / EVICTION_DIVISOR;
+        let bytes_max = targets.iter().map(|node| self.room(*node).lent).sum::<u64>() / EVICTION_DIVISOR;
         let mut chosen = Batch::default();
-        let mut elsewhere = Vec::new();
+        let mut on_other_nodes = Vec::new();
         let mut needed = 0;
         let mut freed = 0;
         for source in sources.iter().rev() {
@@ -373,20 +383,20 @@ impl Planner<'_> {
             {
                 let Some(slab) = self.unused_since(victim) else { continue };
                 let rows = slab.grant.holders.iter().zip(&slab.slots);
-                let there = rows.filter(|(holder, _)| targets.contains(&holder.region.node));
-                let copies = there.flat_map(|(_, row)| row.iter()).filter(|slot| slot.is_copy()).count() as u64;
+                let on_targets = rows.filter(|(holder, _)| targets.contains(&holder.region.node));
+                let copies = on_targets.flat_map(|(_, row)| row.iter()).filter(|slot| slot.is_copy()).count() as u64;
                 if copies == 0 {
-                    elsewhere.push(victim);
+                    on_other_nodes.push(victim);
                 } else {
                     freed += copies * u64::from(slab.grant.slot_size.0);
                     chosen.push(slab);
                 }
             }
-            if freed < needed || freed >= most {
+            if freed < needed || freed >= bytes_max {
                 break;
             }
         }
-        victims.extend(elsewhere.into_iter().rev());
+        victims.extend(on_other_nodes.into_iter().rev());
         chosen.slabs
     }
 
@@ -406,6 +416,7 @@ impl Planner<'_> {
         self.rooms.get(&node).copied().unwrap_or_default()
     }
 
+    /// A pseudo-random rank that favours the nodes with more room. The highest is the best.
     fn rank(&self, node: NodeId) -> u128 {
         let incoming = self.limits.incoming.get(&node).copied().unwrap_or(0);
         score(self.grants_issued + 1, node, self.room(node).free + incoming)
@@ -423,8 +434,10 @@ impl Planner<'_> {
         self.room(node).quarantined > 0 && self.spare_slots(node, AFTER_QUARANTINE) > 0
     }
 
-    /// How many slots a move may take of what is free on `node` by `time`. It stays above the watermark, because the evictor
-    /// would otherwise make room for it regardless of its age. Like the evictor, it counts only whole slots.
+    /// How many slots a move may take of what is free on `node` by `time`. Time 0 counts only what is free now.
+    ///
+    /// The move leaves the watermark free. Otherwise regular eviction would restore the headroom, and might evict
+    /// hotter values than those that moved. Like eviction, this counts only whole slots.
     fn spare_slots(&self, node: NodeId, time: LogTime) -> u64 {
         let draining = &self.limits.draining_extents;
         let usable = self.memory.slot_bytes_now(node, self.slot(), draining, u64::MAX);

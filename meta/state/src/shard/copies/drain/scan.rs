@@ -36,7 +36,7 @@ pub struct Backlog {
 pub struct OpenGrant {
     /// The grant.
     pub grant: GrantId,
-    /// The fill level that ends it after its last commit.
+    /// The number of slots up to its last commit. Sealing it at this level gives up the rest.
     pub fill: SlotCount,
 }
 
