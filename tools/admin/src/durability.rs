@@ -87,7 +87,7 @@ impl Durability {
         Ok(cursor.is_some().then_some(orphans))
     }
 
-    /// Adopts or discards orphans. Returns one refusal for each, which is empty on success.
+    /// Adopts or discards orphans. Returns one result for each, whose error says why the shard has refused it.
     ///
     /// # Errors
     /// [`CallError`], also for more than [`quarry_wire::limits::ORPHANS_PER_CALL_MAX`] orphans.
@@ -96,10 +96,12 @@ impl Durability {
         shard: u32,
         decision: Decision,
         orphans: Vec<v1::OrphanId>,
-    ) -> Result<Vec<String>, CallError> {
+    ) -> Result<Vec<Result<(), String>>, CallError> {
         let message = &v1::DecideOrphansRequest { shard, decision: decision.into(), orphans };
         let decide = rpc::decide_orphans(message);
-        Ok(self.call(shard, decide).await?.refusals)
+        let refusals = self.call(shard, decide).await?.refusals;
+        // The protocol reports a success as an empty refusal.
+        Ok(refusals.into_iter().map(|why| if why.is_empty() { Ok(()) } else { Err(why) }).collect())
     }
 
     /// Reads `page` from the data node at `address`. Returns `None` unless the bytes have the page's length and CRC.

@@ -72,7 +72,7 @@ impl Health {
                 health.add(State::Unavailable, format!("group {group} has no leader"));
                 continue;
             };
-            let support = Support::of(&replies, group, leader);
+            let support = Support::of(&replies, group, leader).expect("the leader was found among these replies");
             let Support { voters, following } = support;
             if !support.is_majority() {
                 let problem =

@@ -60,25 +60,29 @@ pub struct Health {
 /// How many voters of a group confirm a leader. A leader that lost its majority still reports itself as leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Support {
-    /// The voters, as the leader knows them; 0 if it did not reply.
+    /// The voters, as the leader knows them.
     pub voters: usize,
     /// The voters that replied and name it as their leader, itself included.
     pub following: usize,
 }
 
 impl Support {
-    /// Counts the support for `leader` in `group` among these replies.
+    /// Counts the support for `leader` in `group` among these replies. Returns `None` if the leader has not replied for
+    /// that group, so that its voters are unknown.
     #[must_use]
-    pub fn of(replies: &[&v1::StatusReply], group: u32, leader: NodeId) -> Self {
+    pub fn of(replies: &[&v1::StatusReply], group: u32, leader: NodeId) -> Option<Self> {
         let replicas =
             || replies.iter().filter_map(|reply| Some((reply.node, reply.groups.iter().find(|it| it.group == group)?)));
+        if !replicas().any(|(node, _)| node == leader.0) {
+            return None;
+        }
         let voters: BTreeSet<u64> = replicas()
             .filter(|(node, _)| *node == leader.0)
             .flat_map(|(_, it)| it.members.iter().copied().filter(|node| !it.learners.contains(node)))
             .collect();
         let following =
             replicas().filter(|(node, it)| voters.contains(node) && it.leader == leader.0 && it.role != STOPPED);
-        Self { voters: voters.len(), following: following.count() }
+        Some(Self { voters: voters.len(), following: following.count() })
     }
 
     /// Whether the leader can commit.

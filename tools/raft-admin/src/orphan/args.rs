@@ -55,7 +55,6 @@ pub(crate) struct Choice {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use clap::Parser as _;
 
     #[test]

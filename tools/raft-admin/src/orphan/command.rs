@@ -114,11 +114,12 @@ async fn visit_shard(
             orphans = newest_of_each_key(&mut undecided, orphans, is_last);
         }
         for chunk in orphans.chunks(ORPHANS_PER_CALL_MAX) {
-            let refusals = decider.apply(shard, chunk).await?;
-            for (orphan, refusal) in chunk.iter().zip(&refusals) {
-                line(printer.row(orphan, refusal))?;
+            let outcomes = decider.apply(shard, chunk).await?;
+            for (orphan, outcome) in chunk.iter().zip(outcomes) {
+                let refusal = outcome.err();
+                line(printer.row(orphan, refusal.as_deref()))?;
                 tally.handled += 1;
-                tally.refused += usize::from(!refusal.is_empty());
+                tally.refused += usize::from(refusal.is_some());
             }
         }
     }

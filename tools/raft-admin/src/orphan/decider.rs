@@ -7,39 +7,45 @@ use quarry_proto::v1::{self, decide_orphans_request::Decision};
 use quarry_tools_common::exit::Failure;
 use std::collections::BTreeMap;
 
-/// Carries out decisions. Each method returns one refusal per orphan, which is empty on success.
+/// The result for one orphan. The error says why the decision was refused.
+type Outcome = Result<(), String>;
+
+/// Carries out decisions. Each method returns one outcome per orphan, in order.
 pub(super) struct Decider<'a> {
     pub(super) cluster: &'a ClusterStatus,
     pub(super) target: &'a ClusterArgs,
     pub(super) nodes: &'a [v1::DataNodeInfo],
+    /// The names of the namespaces, by number.
     pub(super) names: &'a BTreeMap<u32, String>,
-    /// `None` changes nothing.
+    /// This is `None` if the command only lists orphans.
     pub(super) decision: Option<Decision>,
+    /// The namespace that `--into` names.
     pub(super) into: Option<&'a str>,
     /// Connects only when an orphan must be copied, because that needs the roles and the fabric of a writer.
     pub(super) adopter: Option<Adopter>,
 }
 
 impl Decider<'_> {
-    pub(super) async fn apply(&mut self, shard: u32, orphans: &[Orphan]) -> Result<Vec<String>, Failure> {
+    pub(super) async fn apply(&mut self, shard: u32, orphans: &[Orphan]) -> Result<Vec<Outcome>, Failure> {
         match self.decision {
             Some(Decision::Adopt) => self.adopt(shard, orphans).await,
             Some(decision) => self.decide(shard, decision, orphans.iter().map(Orphan::id).collect()).await,
-            None => Ok(vec![String::new(); orphans.len()]),
+            None => Ok(vec![Ok(()); orphans.len()]),
         }
     }
 
-    async fn decide(&self, shard: u32, decision: Decision, ids: Vec<v1::OrphanId>) -> Result<Vec<String>, Failure> {
+    async fn decide(&self, shard: u32, decision: Decision, ids: Vec<v1::OrphanId>) -> Result<Vec<Outcome>, Failure> {
         if ids.is_empty() {
             return Ok(Vec::new());
         }
         Ok(self.cluster.durability.decide(shard, decision, ids).await?)
     }
 
-    async fn adopt(&mut self, shard: u32, orphans: &[Orphan]) -> Result<Vec<String>, Failure> {
+    async fn adopt(&mut self, shard: u32, orphans: &[Orphan]) -> Result<Vec<Outcome>, Failure> {
         let mut copied = Vec::new();
         let mut in_place = Vec::new();
-        // One per orphan; `None` stands for the shard's verdict on the next one of `in_place`.
+        // This has one entry per orphan. It is `None` for an orphan in `in_place`, whose outcome the shard supplies at
+        // the end.
         let mut results = Vec::new();
         for orphan in orphans {
             let Some(into) = orphan.copy_target(self.names, self.into) else {
@@ -56,14 +62,17 @@ impl Decider<'_> {
             if result.is_ok() {
                 copied.push((results.len(), orphan.id()));
             }
-            results.push(Some(result.err().unwrap_or_default()));
+            results.push(Some(result));
         }
         let (places, copied): (Vec<usize>, Vec<_>) = copied.into_iter().unzip();
         let discards = self.decide(shard, Decision::Discard, copied).await?;
-        for (place, refusal) in places.into_iter().zip(discards).filter(|(_, refusal)| !refusal.is_empty()) {
-            results[place] = Some(format!("the value was copied, but its orphan was not discarded: {refusal}"));
+        for (place, discarded) in places.into_iter().zip(discards) {
+            if let Err(refusal) = discarded {
+                results[place] =
+                    Some(Err(format!("the value was copied, but its orphan was not discarded: {refusal}")));
+            }
         }
-        let mut refusals = self.decide(shard, Decision::Adopt, in_place).await?.into_iter();
-        Ok(results.into_iter().filter_map(|result| result.or_else(|| refusals.next())).collect())
+        let mut adoptions = self.decide(shard, Decision::Adopt, in_place).await?.into_iter();
+        Ok(results.into_iter().filter_map(|result| result.or_else(|| adoptions.next())).collect())
     }
 }

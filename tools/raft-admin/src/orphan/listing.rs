@@ -85,9 +85,8 @@ pub(super) struct Printer<'a> {
 }
 
 impl Printer<'_> {
-    pub(super) fn row(&self, orphan: &Orphan, refusal: &str) -> String {
+    pub(super) fn row(&self, orphan: &Orphan, refusal: Option<&str>) -> String {
         let Orphan { namespace, key, version, bytes, nodes, .. } = orphan;
-        let refusal = if refusal.is_empty() { None } else { Some(refusal) };
         let state = match self.decision {
             _ if refusal.is_some() => "refused",
             Some(Decision::Adopt) => "adopted",
@@ -164,8 +163,8 @@ mod tests {
     fn a_row_escapes_the_key_and_shows_an_unknown_namespace_as_its_number() {
         let names = BTreeMap::from([(1, "kv".to_owned())]);
         let printer = Printer { names: &names, form: &KeyForm::default(), format: Format::Text, decision: None };
-        assert!(printer.row(&orphan(1, "a\n", 1), "").ends_with("  kv  a\\x0a"));
-        assert!(printer.row(&orphan(7, "a", 1), "").ends_with("  7  a"));
+        assert!(printer.row(&orphan(1, "a\n", 1), None).ends_with("  kv  a\\x0a"));
+        assert!(printer.row(&orphan(7, "a", 1), None).ends_with("  7  a"));
     }
 
     #[test]

@@ -117,7 +117,7 @@ fn meta(
     let remedy = "check that a majority of the meta nodes run and can reach each other";
     let role = match directory.map_or(0, |it| it.leader) {
         0 => return Finding::warn(CHECK, format!("{name} knows no leader of the directory"), remedy),
-        node if !Support::of(replies, DIRECTORY, NodeId(node)).is_majority() => {
+        node if !Support::of(replies, DIRECTORY, NodeId(node)).is_some_and(Support::is_majority) => {
             let found = format!("{name} last knew {node} as the directory's leader, but no majority confirms it");
             return Finding::warn(CHECK, found, remedy);
         }
