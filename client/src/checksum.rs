@@ -41,7 +41,7 @@ pub(crate) struct SharedSum {
 }
 
 impl SharedSum {
-    /// Has helpers sum `payloads` in their order. Returns none if that does not pay.
+    /// Starts helper tasks that sum `payloads` in their order. Returns an empty list if that does not pay.
     pub(crate) fn start<'a>(payloads: impl Iterator<Item = &'a Bytes> + Clone) -> Vec<Arc<Self>> {
         if payloads.clone().map(Bytes::len).sum::<usize>() < SHARED_CALL_BYTES_MIN || helpers() == 0 {
             return Vec::new();
@@ -54,7 +54,9 @@ impl SharedSum {
             let queue = Arc::clone(&queue);
             let next = move || queue.lock().next().as_ref().and_then(Weak::upgrade);
             tokio::spawn(async move {
-                while next().map(|sum| sum.get()).is_some() {
+                while let Some(sum) = next() {
+                    sum.get();
+                    drop(sum);
                     yield_now().await;
                 }
             });

@@ -22,7 +22,7 @@
 //!
 //! | layer | modules | role |
 //! | --- | --- | --- |
-//! | handles | `client`, `namespace`, `objects`, `blocks` | the public API; `client::shared` owns the layers below |
+//! | handles | `client`, `namespace`, `objects`, `blocks` | the public API; `shared` owns the layers below |
 //! | data paths | `read`, `write` | descriptors, leases and checks; slabs, frames and commits |
 //! | transports | `session`, `endpoints` | requests to the cluster; one-sided operations on the fabric |
 //!

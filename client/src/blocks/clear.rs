@@ -2,6 +2,9 @@
 //!
 //! Deleting the parts makes the blocks miss. Their manifests remain until a store replaces them or they are evicted.
 //! A block that was stored without its group cannot be listed, so the group's marker hides it instead.
+//!
+//! This *marker* is a small value whose existence says that the group has been cleared. It is unrelated to the markers
+//! of objects.
 
 use super::{BlockError, layout::Group};
 use crate::{GetError, Key, Namespace, PutMode};
@@ -26,7 +29,8 @@ pub(super) async fn clear(namespace: &Namespace, group: Group) -> Result<(), Blo
     Ok(())
 }
 
-/// For each existing block, given by its manifest if it has one, whether a job of `group` may use it.
+/// For each existing block, given by its manifest if it has one, whether a job of `group` may use it. A block that was
+/// stored in the group is always accepted, and any other only until the group is first cleared.
 pub(super) async fn accepts(
     namespace: &Namespace,
     group: Option<Group>,
@@ -39,7 +43,7 @@ pub(super) async fn accepts(
     if accepted.contains(&false) {
         match namespace.fresh().get(group.marker_key()).await {
             Ok(None) => accepted.fill(true),
-            // Only a marker that exists has a holder. With a disk tier, it even outlasts its bytes.
+            // These errors prove that the marker exists, although its holder is unreachable or its bytes are on disk.
             Ok(Some(_)) | Err(GetError::Unreachable { .. } | GetError::NotResident) => {}
             Err(error) => return Err(error),
         }

@@ -1,4 +1,6 @@
 //! The handle of the block layer: it admits jobs, runs them on the current connection and counts them.
+//!
+//! A *job* is one lookup, load or store of a list of blocks, and `Route` names these three kinds.
 
 use super::{
     BlockError, BlockKey, BlockOptions, BlockStats, Group, Outcome, clear,
@@ -26,7 +28,7 @@ pub struct BlockClient(Arc<Shared>);
 
 struct Shared {
     link: Link,
-    /// Indexed by [`Route`].
+    /// Limits the unfinished jobs of each kind. Indexed by [`Route`].
     room: [Semaphore; 3],
     jobs: TaskTracker,
     stats: Mutex<BlockStats>,
@@ -167,9 +169,9 @@ impl Load {
         let blocks = heads.len();
         let job = async move {
             let mut targets = load::Targets::new(buffers);
-            let lent = &mut targets;
+            let borrowed = &mut targets;
             let work = move |it: Arc<Connected>| async move {
-                load::load(&it.guard, &it.finder, heads, locked, lent, group).await
+                load::load(&it.guard, &it.finder, heads, locked, borrowed, group).await
             };
             let outcome = client.job(Route::Load, blocks, sizes, work).await;
             (targets.into_buffers(), outcome)

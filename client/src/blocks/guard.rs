@@ -43,7 +43,7 @@ const LOOKUP_PROBE_PAUSE: Duration = Duration::from_millis(100);
 /// A probe may succeed on a healthy node while other puts still go to a slow one. The pause makes that cost rare.
 const STORE_PROBE_PAUSE: Duration = Duration::from_secs(4);
 
-/// What a step needs from the cluster.
+/// The kind of a job or step, by what it needs from the cluster. It is unrelated to the route of a rail.
 #[derive(Clone, Copy)]
 pub(super) enum Route {
     /// The meta nodes.

@@ -36,6 +36,7 @@ pub(super) async fn read(
             Ok(Some(found)) if !is_reachable(&found) => Head::Unusable(found.version),
             Ok(Some(found)) if found.payload_bytes != MANIFEST_BYTES => Head::Block(found.version, None),
             Ok(Some(found)) => {
+                // Only a manifest has this length. The entry is a placeholder until the manifest is read below.
                 unread.push((index, found));
                 Head::Absent
             }

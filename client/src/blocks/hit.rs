@@ -13,7 +13,7 @@ use std::sync::{Arc, atomic::AtomicBool};
 pub(super) struct Hit {
     pub(super) manifest: Option<Manifest>,
     pub(super) parts: Vec<Key>,
-    /// Invariant: it always has the versions that the lookup found.
+    /// The descriptors of the parts, with their pin or lease. Invariant: it has the versions that the lookup found.
     kept: Mutex<Arc<Kept>>,
     /// Whether the hit is in the queue of [`LatePins`](super::late_pins::LatePins).
     pub(super) is_queued: AtomicBool,
@@ -47,7 +47,8 @@ impl Hit {
         self.parts == later.parts && self.all_parts(&self.kept(), &later.kept(), ValueLocation::shares_a_copy)
     }
 
-    /// Lets this hit stand for the [same](Self::is_same) one that a `later` lookup has leased. A pin then stays.
+    /// Merges the [same](Self::is_same) hit of a `later` lookup into this one. The new lease replaces an old lease, but
+    /// replaces a pin only if that ends sooner.
     pub(super) fn absorb(&self, later: &Self) {
         let lease = later.kept();
         let mut kept = self.kept.lock();

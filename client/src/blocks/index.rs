@@ -4,6 +4,9 @@
 //!
 //! Lookups, stores and touches call [`Index::find`]. It builds the requests for each shard, sends them through
 //! `leaders.rs`, verifies the replies, and hands their pins to `keeper.rs`, which renews them.
+//!
+//! A request also carries a *piggyback*: the releases of earlier pins, and counts of hits for the metrics. That saves
+//! them a call of their own.
 
 use super::{
     BlockError,
@@ -68,7 +71,7 @@ pub(super) struct Found {
     /// One per key.
     pub(super) values: Vec<Resolved>,
     pub(super) kept: Arc<Kept>,
-    /// The first key that exists, but was beyond the limits of pins.
+    /// The index of the first key that exists, but that its shard refused to pin because too much is pinned already.
     pub(super) refused_from: Option<usize>,
 }
 
@@ -189,6 +192,7 @@ impl Index {
     ) -> Result<Found, CallError> {
         let session = self.session();
         let namespace = self.namespace.info().id;
+        // The replies with values that are leased only to be inspected, such as manifests. No hit keeps them.
         let mut other_leases = Vec::new();
         let mut parts = Vec::new();
         let mut holds = Vec::new();
@@ -237,6 +241,7 @@ impl Index {
         for (indices, sent, reply) in other_leases {
             let keys: Vec<&Key> = indices.iter().map(|index| &keys[*index]).collect();
             let lease = Duration::from_millis(reply.lease_ms.into()).min(session.options.lease);
+            // The lease ends one percent early here, to allow for clock drift.
             let times = (sent, sent + lease - lease / 100);
             let leased =
                 resolve::verify_reply(session, namespace, &keys, &reply, times, Checks::OneCopy, deadline).await?;
@@ -269,9 +274,10 @@ impl Index {
     }
 }
 
-/// The keys of all `items`: the heads, and after them the parts that the leader has added.
+/// The keys of all `items`: the heads, and after them the block parts that the leader has added. The reply omits the
+/// keys of those, so they are computed from each head's key and version.
 ///
-/// The items are not verified yet. A lookup derives each manifest again once its descriptor is.
+/// The items are not verified yet. `search.rs` therefore derives each manifest again from its verified descriptor.
 fn with_part_keys(mut heads: Vec<Key>, items: &[v1::Resolved], group: Option<Group>) -> Vec<Key> {
     let derive = |(head, item): (&Key, &v1::Resolved)| {
         let version = item.version.clone()?.try_into().ok()?;

@@ -52,7 +52,8 @@ struct Unsent {
 /// The values that a lookup has found. Its pins are renewed until it is dropped, and its leases are not.
 pub(super) struct Kept {
     pin: Pin,
-    /// One for each part of `pin`. Empty if it came from `Pin` calls, and so renews and releases itself.
+    /// One for each shard's reply in `pin`. Empty in a cluster without `Lookup`, where `pin` is an ordinary pin that
+    /// has its own calls to renew and release it.
     holds: Vec<Hold>,
     keeper: Arc<Keeper>,
 }
@@ -108,6 +109,7 @@ impl Keeper {
         Piggyback { keeper: self, shard, releases, tally: unsent.tally.take() }
     }
 
+    /// Queues releases for `shard`, and counts for any shard, until a lookup or [`Self::flush`] sends them.
     fn postpone(&self, shard: ShardId, releases: &[PinId], tally: Option<v1::Tally>) {
         if releases.is_empty() && tally.is_none() {
             return;
@@ -167,7 +169,7 @@ impl Keeper {
         }
     }
 
-    /// Renews all pins. A read reports one that has expired.
+    /// Renews all pins. A failure is not returned: if a pin expires, the read through it fails.
     async fn renew(&self) {
         let mut live = Vec::new();
         self.live.lock().retain(|kept| {

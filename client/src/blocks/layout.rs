@@ -12,6 +12,8 @@
 //! of the group's name. One listing therefore finds the parts of a group.
 //!
 //! The length tells a manifest from a block, so a block of exactly that length also gets a manifest.
+//!
+//! The *marker* of a group is a value that exists once the group has been cleared (`clear.rs`).
 
 use super::BlockError;
 use crate::{Key, PutItem, Version};

@@ -63,6 +63,7 @@ pub(super) async fn send(
     results.into_iter().map(|(_, result)| result).collect()
 }
 
+/// Groups the requests by leader, within the size of a call. A request whose leader is unknown stays alone.
 fn bundle(requests: Vec<v1::LookupRequest>, leader_of: impl Fn(u32) -> Option<String>) -> Vec<Bundle> {
     let mut bundles: Vec<Bundle> = Vec::new();
     for (index, request) in requests.into_iter().enumerate() {
@@ -103,9 +104,12 @@ async fn send_together(
     join_all(request.items.into_iter().zip(answers).map(|(item, answer)| finish(session, item, answer, deadline))).await
 }
 
-/// Sends `request` alone until it has its final answer.
+/// Returns the final answer to `request`, and sends it alone as often as needed. `last` is the answer from a shared
+/// call, if there was one.
 ///
-/// One call waits only briefly for values on disk. A long budget waits for as long as their number falls.
+/// The leader waits only briefly for values that load from disk, and then reports how many are still `loading`. The
+/// request is repeated while that number falls and time remains. `repeats_below` tells the leader so: it is the number
+/// that `loading` must stay below, or 0 in the last call.
 async fn finish(
     session: &Session,
     mut request: v1::LookupRequest,
@@ -115,7 +119,8 @@ async fn finish(
     loop {
         if let Some(answer) = last {
             let loading = answer.reply.loading;
-            if !(1..request.repeats_below).contains(&loading) {
+            let should_repeat = (1..request.repeats_below).contains(&loading);
+            if !should_repeat {
                 return Ok(answer);
             }
             request.repeats_below = if may_repeat(session, deadline) { loading } else { 0 };

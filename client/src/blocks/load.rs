@@ -79,7 +79,8 @@ pub(super) async fn load(
         outcome.fail(BlockError::Invalid { why: format!("{} keys, but {} blocks", heads.len(), targets.parts.len()) });
         return outcome;
     }
-    let unlocked: Vec<Key> = heads.into_iter().zip(&locked).filter(|(_, it)| it.is_none()).map(|it| it.0).collect();
+    let unlocked: Vec<Key> =
+        heads.into_iter().zip(&locked).filter(|(_, it)| it.is_none()).map(|(head, _)| head).collect();
     let mut found = finder.find_unlocked(&unlocked, group, &mut outcome).await.into_iter();
     let mut parts = Vec::new();
     for (block, (buffers, locked)) in targets.parts.iter().zip(locked).enumerate() {
@@ -112,7 +113,7 @@ pub(super) async fn load(
     outcome
 }
 
-/// A shorter value would leave stale bytes in the engine's block.
+/// Checks that the buffers have the sizes of the stored parts. A shorter part would leave stale bytes in the block.
 fn check_shape(sizes: impl Iterator<Item = usize> + Clone, hit: &Hit) -> Result<(), BlockError> {
     let kept = hit.kept();
     let stored = hit.parts.iter().filter_map(|part| kept.payload_bytes(part));
@@ -143,7 +144,7 @@ async fn read_slice(guard: &Guard, index: &Index, parts: Vec<Part>, targets: &Mu
     let mut unpinned: Vec<Arc<Hit>> = lapsed.iter().map(|part| Arc::clone(&part.hit)).collect();
     unpinned.dedup_by_key(|hit| Arc::as_ptr(hit));
     unpinned.retain(|hit| hit.is_leased());
-    // During an outage, each slice would lose its whole budget.
+    // No pin is tried while the breaker is open, because each slice would wait for it for its whole budget.
     if guard.check(Route::Lookup).is_ok()
         && let Err(error) = late_pins::pin(index, &unpinned).await
     {

@@ -19,7 +19,8 @@ struct Lock {
 pub(super) struct Locks(HashMap<Key, Lock>);
 
 impl Locks {
-    /// Returns the hit that the lock holds now. A lease of the same block keeps the pin that earlier lookups rely on.
+    /// Locks `hit`, and returns the hit that the lock holds now. A new hit replaces the old one, unless it only leases
+    /// the same block. The old hit then stays, because earlier lookups may rely on its pin.
     pub(super) fn lock(&mut self, head: Key, hit: Arc<Hit>, expires: Instant) -> &Arc<Hit> {
         let lock = self.0.entry(head).or_insert_with(|| Lock { block: Arc::clone(&hit), count: 0, expires });
         if lock.count > 0 && hit.is_leased() && lock.block.is_same(&hit) {
@@ -56,7 +57,8 @@ impl Locks {
         self.0.retain(|_, lock| now < lock.expires);
     }
 
-    /// The locked parts of each pin that has fewer than `parts_min` of them.
+    /// The locked parts of each pin that has fewer than `parts_min` of them. `lookup.rs` merges such pins, because an
+    /// older cluster allows a client only a few.
     pub(super) fn sparse_pins(&self, parts_min: usize) -> Vec<Vec<Key>> {
         let mut by_pin: HashMap<_, Vec<&Key>> = HashMap::new();
         for Lock { block, .. } in self.0.values() {

@@ -76,10 +76,11 @@ impl Finder {
     pub(super) async fn lookup(&self, heads: Vec<Key>, group: Option<Group>) -> Outcome {
         let mut outcome = Outcome::misses(heads.len());
         let found = self.find(&heads, group, &mut outcome).await;
-        let known = |(head, block): (&Key, &Option<Arc<Hit>>)| {
+        // `uses.rs` remembers the hits before the first miss, to touch the prompt in order once the rest is stored.
+        let as_existing = |(head, block): (&Key, &Option<Arc<Hit>>)| {
             Some(Known { head: head.clone(), manifest: block.as_ref()?.manifest })
         };
-        self.uses.looked_up(&heads, heads.iter().zip(&found).map_while(known).collect());
+        self.uses.looked_up(&heads, heads.iter().zip(&found).map_while(as_existing).collect());
         let mut locks = self.locks.lock();
         let expires = Instant::now() + self.lock_ttl;
         let mut to_pin = Vec::new();
@@ -87,8 +88,8 @@ impl Finder {
             if let Some(block) = block {
                 let is_leased = block.is_leased();
                 let locked = locks.lock(head, block, expires);
-                // A block that keeps an earlier pin gets a new one too. Otherwise a prefix that is always locked would keep
-                // the other blocks of that pin forever.
+                // The lock may still have an earlier pin, and gets a new one anyway. A pin is released only as a whole,
+                // so a prefix that is always locked would otherwise keep the other blocks of that pin forever.
                 if is_leased {
                     to_pin.push(Arc::clone(locked));
                 }
@@ -139,7 +140,7 @@ impl Finder {
         Ok(permit.map_err(|_| BlockError::Queued { what: "lookups" })?.expect("the semaphore is never closed"))
     }
 
-    /// Fills `hits`, and cuts it off at the first block that was beyond the limits of pins.
+    /// Fills `hits`, and cuts it off at the first block that a shard refused to pin because too much is pinned.
     async fn search(
         &self,
         heads: &[Key],
@@ -159,7 +160,9 @@ impl Finder {
         Search { index, guard, heads, group, leases_hits: false, hits, outcome }.run().await
     }
 
-    /// A lease is not enough if an election or a disk has used up much of it, or if it would take the place of a pin.
+    /// Whether a search that has leased its hits must be repeated with pins. That is so if it has used up half of the
+    /// lease, as during an election or a load from disk. It is also so if a leased hit would replace a lock's pin, on
+    /// which an earlier lookup relies.
     fn needs_pins(&self, heads: &[Key], hits: &[Option<Arc<Hit>>], elapsed: Duration) -> bool {
         let locks = self.locks.lock();
         heads.iter().zip(hits).any(|(head, hit)| match hit {

@@ -60,7 +60,8 @@ impl Search<'_> {
         candidates.sort_by_key(|candidate| candidate.position);
         self.find_parts(&first, candidates).await?;
 
-        // A derived manifest whose parts are missing may have matched by chance.
+        // If the parts of a derived manifest are missing, its CRC may have matched by chance. Read the real manifest,
+        // and search again if it differs.
         derived.retain(|candidate| matches!(self.hits.get(candidate.position), Some(None)));
         let doubtful: Vec<usize> = derived.iter().map(|candidate| candidate.position).collect();
         let mut corrected = self.read_heads(&first, &doubtful).await?;
@@ -77,7 +78,7 @@ impl Search<'_> {
         Manifest::derive(&self.heads[position], head.version, self.group.map(Group::tag), head.payload_crc)
     }
 
-    /// The blocks at `positions` that the group accepts. Reads their manifests.
+    /// The blocks at `positions`, without those that a clear of the group has hidden. Reads their manifests.
     async fn read_heads(&mut self, first: &Found, positions: &[usize]) -> Result<Vec<Candidate>, BlockError> {
         let namespace = &self.index.namespace;
         let keys: Vec<Key> = positions.iter().map(|position| self.heads[*position].clone()).collect();
@@ -96,6 +97,8 @@ impl Search<'_> {
         Ok(candidates.into_iter().zip(accepted).filter(|(_, is_accepted)| *is_accepted).map(|(it, _)| it).collect())
     }
 
+    /// Enters the candidates whose parts the `first` call has covered, and makes a second call for the parts of the
+    /// rest.
     async fn find_parts(&mut self, first: &Found, candidates: Vec<Candidate>) -> Result<(), BlockError> {
         let mut unknown = Vec::new();
         let mut keys = Vec::new();
@@ -126,7 +129,8 @@ impl Search<'_> {
         Ok(())
     }
 
-    /// Enters a hit if `kept` has all its parts. A pin lacks a whole block that has just replaced a manifest.
+    /// Enters a hit if `kept` has a reachable copy of each part. Even a block without a manifest can fail this: if it
+    /// has just replaced a manifest, the call has not pinned it.
     fn enter(&mut self, candidate: Candidate, parts: Vec<Key>, kept: &Arc<Kept>) {
         if parts.iter().all(|part| kept.is_reachable(part)) {
             self.hits[candidate.position] = Some(Hit::new(candidate.manifest, parts, kept));

@@ -79,13 +79,14 @@ pub(super) async fn store(
 
     let mut plans = Vec::new();
     let mut parts = Vec::new();
-    let mut known = vec![None; keys.len()];
+    // For each block, `Some` once it is known to exist. The inner option is its manifest, if it has one.
+    let mut existing = vec![None; keys.len()];
     for (index, (block, need)) in blocks.into_iter().zip(needs).enumerate() {
         match (block, need) {
             (None, _) => {}
             (Some(_), Need::Complete(manifest)) => {
                 outcome.ok[index] = true;
-                known[index] = Some(manifest);
+                existing[index] = Some(manifest);
             }
             (Some(Values { head, version, manifest, parts: own }), Need::Vacant { mode, old }) => {
                 plans.push(Plan { index, head: PutItem { mode, ..head }, version, manifest, parts: own.len(), old });
@@ -104,14 +105,15 @@ pub(super) async fn store(
     let results = write(guard, namespace, heads, &mut outcome).await;
     for (plan, written) in complete.into_iter().zip(results) {
         outcome.ok[plan.index] = matches!(written, Written::Yes | Written::Preceded);
-        known[plan.index] = if written == Written::Yes { Some(plan.manifest) } else { None };
+        existing[plan.index] = if written == Written::Yes { Some(plan.manifest) } else { None };
+        // The parts of the losing manifest are deleted. After an indeterminate put, either one may be current.
         unused.extend(match written {
             Written::Yes => plan.old,
             Written::No | Written::Preceded => plan.manifest,
             Written::Maybe => None,
         });
     }
-    let stored = keys.iter().zip(known).filter_map(|(head, it)| Some(Known { head: head.clone(), manifest: it? }));
+    let stored = keys.iter().zip(existing).filter_map(|(head, it)| Some(Known { head: head.clone(), manifest: it? }));
     uses.stored(&keys, stored.collect());
     if !unused.is_empty() {
         let unused: Vec<Key> = unused.into_iter().flat_map(Manifest::part_keys).collect();

@@ -40,7 +40,7 @@ struct Prompt {
     touched: usize,
 }
 
-/// Recent prompts by their first missing block.
+/// Recent prompts by their first missing block. When `new` is full it replaces `old`, which bounds the memory.
 #[derive(Default)]
 struct Prompts {
     new: HashMap<Key, Prompt>,
@@ -64,6 +64,7 @@ impl Prompts {
         let continued = heads.iter().find_map(|head| self.new.remove(head).or_else(|| self.old.remove(head)));
         let Some(mut prompt) = continued else { return stored };
         prompt.known.extend(stored);
+        // The prompt continues after the job's last block. If that block is not in it, the prompt counts as finished.
         let last = prompt.missing.iter().position(|head| Some(head) == heads.last());
         prompt.missing.drain(..last.map_or(prompt.missing.len(), |last| last + 1));
         let mut due = Vec::new();
@@ -96,7 +97,7 @@ impl Uses {
     /// Records a store of `heads`, of which the `stored` ones exist now.
     pub(super) fn stored(&self, heads: &[Key], stored: Vec<Known>) {
         let prompt = self.prompts.lock().extend(heads, stored);
-        // An older cluster knows no order.
+        // A cluster without the call `Lookup` ignores the order of keys, so the touch would not help.
         if prompt.len() > 1 && !self.index.is_old_cluster() {
             let index = Arc::clone(&self.index);
             self.spawn(async move { touch_known(&index, prompt).await });

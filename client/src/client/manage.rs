@@ -1,4 +1,8 @@
 //! The client's calls that change, clear and delete namespaces.
+//!
+//! A delete has phases. While the namespace is *closing*, the shards check for objects that are not uploaded, which can
+//! put it back *in use*. Once it is *purging*, the delete is certain. The *leftovers* count those objects, and the
+//! *unsettled* uploads and deletes that still wait for the origin.
 
 use super::Client;
 use crate::{
@@ -23,6 +27,7 @@ use tokio::time::{Instant, sleep};
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 #[must_use]
 pub struct NamespaceChange {
+    // `None` leaves a setting as it is, and `Some(None)` removes a limit.
     quota_bytes: Option<Option<u64>>,
     upload: Option<UploadMode>,
     hold: Option<Option<Duration>>,
@@ -164,7 +169,9 @@ impl Client {
             let shards = (1..=session.control.shards()).map(|it| clear_shard(session, it, namespace, drop_unuploaded));
             let cleared = try_join_all(shards).await;
             self.forget_descriptors(namespace);
-            let (dropped, kept) = cleared?.into_iter().fold((0, 0), |sum, it| (sum.0 + it.0, sum.1 + it.1));
+            let (dropped, kept) = cleared?
+                .into_iter()
+                .fold((0, 0), |(all_dropped, all_kept), (dropped, kept)| (all_dropped + dropped, all_kept + kept));
             if kept > 0 {
                 return Err(NamespaceError::NotUploaded { name: name.to_owned(), objects: kept });
             }

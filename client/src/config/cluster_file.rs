@@ -16,7 +16,8 @@ use tokio::time::Instant;
 
 const READ_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The file that each configuration came from. Programs build [`Cluster`] from its fields, so it cannot gain one.
+/// The file that each configuration came from, by its cluster and meta nodes. The path cannot be a field of
+/// [`Cluster`], because a new field would break the programs that build that struct themselves.
 static FILES: Mutex<BTreeMap<(ClusterUuid, Vec<String>), PathBuf>> = Mutex::new(BTreeMap::new());
 
 pub(crate) fn remember(cluster: &Cluster, file: &Path) {

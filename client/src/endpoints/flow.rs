@@ -83,8 +83,8 @@ impl Flow {
 
     /// Waits in order until `bytes` fit the limit, but not beyond `deadline`.
     ///
-    /// The wait also ends if nothing completes. The fabric then judges the path, and a caller that has stopped polling
-    /// its own operations blocks no other.
+    /// If nothing completes for a while, the operation starts in spite of the limit. On a dead path it then times out
+    /// in the fabric. And a caller that has stopped polling its own operations cannot block the others.
     pub(crate) async fn admit(&self, bytes: usize, deadline: Instant) -> Operation<'_> {
         let is_full = || {
             let state = self.state.lock();
@@ -119,6 +119,7 @@ impl Operation<'_> {
     pub(crate) fn end(self, error: Option<&OperationError>) -> bool {
         let now = Instant::now();
         let took = now - self.began;
+        // The operation has waited behind the earlier ones, so its time covers all queued bytes.
         let sample = took.mul_f64(f64::from(1 << 20) / self.queued.max(1) as f64);
         let mut state = self.flow.state.lock();
         let past = state.pace.map_or(sample, |pace| pace.per_mib);
@@ -154,8 +155,8 @@ impl Drop for Operation<'_> {
 /// The limit after `queued` bytes `took` this long. A quick operation never lowers it: its time may be all latency.
 fn next_limit(limit: usize, queued: usize, took: Duration) -> usize {
     let fitting = usize::try_from(queued as u128 * QUEUE_TIME.as_nanos() / took.as_nanos().max(1));
-    let least = if took > QUEUE_TIME { limit / 2 } else { limit };
-    fitting.unwrap_or(usize::MAX).clamp(least, 2 * limit).clamp(LIMIT_MIN, LIMIT_MAX)
+    let lower_bound = if took > QUEUE_TIME { limit / 2 } else { limit };
+    fitting.unwrap_or(usize::MAX).clamp(lower_bound, 2 * limit).clamp(LIMIT_MIN, LIMIT_MAX)
 }
 
 #[cfg(test)]

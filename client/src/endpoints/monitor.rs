@@ -96,6 +96,7 @@ async fn probe_suspects(session: &Session, prober: &Prober<'_>) {
     }
 }
 
+/// Probes a suspect until a probe proves no fault, or the directory no longer lists the node as alive.
 async fn probe_until_working(session: &Session, prober: &Prober<'_>, node: NodeId) {
     let paths = &session.control.paths;
     let default_limits = || Limits::new(session.options.attempt_timeout.clamp(DEFAULT_LIMIT_MIN, DEFAULT_LIMIT_MAX));
@@ -124,18 +125,21 @@ async fn probe_until_working(session: &Session, prober: &Prober<'_>, node: NodeI
     if paths.record_working(node) {
         tracing::info!(%node, "the path to a data node is no longer avoided");
     }
+    // The node stays a suspect for one more pause, so that waiting transfers do not start the next probe at once.
     sleep(limits.pause).await;
     paths.end_probes(node);
 }
 
-/// Runs one probe, and returns the fault that it proves.
+/// Runs one probe, and returns the fault that it proves. `None` if it has passed or is inconclusive.
 async fn judge(session: &Session, prober: &Prober<'_>, node: NodeId, limits: Limits) -> Option<(PathFault, PathError)> {
     let paths = &session.control.paths;
     let began = Instant::now();
     let deadline = began + 2 * limits.limit;
     let timed_out = probe_timeout(paths, node, limits, deadline);
-    let error = prober.probe(node, deadline, limits.pause, timed_out).await.err()?;
-    proven_fault(paths, node, began, error)
+    match prober.probe(node, deadline, limits.pause, timed_out).await {
+        Ok(()) => None,
+        Err(error) => proven_fault(paths, node, began, error),
+    }
 }
 
 /// Completes when a probe has had its time. Congestion of this client's own link extends that time up to `deadline`.

@@ -62,7 +62,7 @@ impl PeerSettings {
             let theirs = settings.iter().find(|it| it.variable == variable && it.value != ours)?.value.clone();
             Some(FabricError::SettingDiffers { variable, ours, theirs })
         })?;
-        // The caller takes its buffer back, so its transfer must not have started.
+        // Returning cancels the transfer and gives its buffer back to the caller, so no operation may still use it.
         while endpoint.in_flight() > 0 {
             sleep(STALL).await;
         }

@@ -1,6 +1,9 @@
 //! Which memory the fabric can use where it is, and pinning a caller's pool ahead of its first transfer.
 //!
 //! A card must pin memory before it moves any of it, at about 80 ms per GB. TCP pins nothing, also on a host with a card.
+//!
+//! To *pin* here means to lock memory and register it with an RDMA card. It is unrelated to the pins of values. A pool
+//! is *kept* if it stays registered between transfers, and `Endpoints::readers` lists those pools.
 
 use super::{Endpoints, rails::HAS_CARD};
 use futures::future::join_all;
@@ -33,7 +36,8 @@ impl Endpoints {
         !self.uses_card() || self.readers.lock().iter().any(|kept| kept.contains(bytes))
     }
 
-    /// Before the first transfer, any one data node stands for the cluster.
+    /// Whether transfers go through a card. Before the first one, the region record of any data node decides. Without a
+    /// record, a host that has a card expects to use it.
     fn uses_card(&self) -> bool {
         let is_expected = || {
             let is_unused = self.open.lock().is_empty();

@@ -19,7 +19,7 @@ use quarry_wire::{ids::NodeId, region::RegionRecord};
 use std::{collections::BTreeMap, future::pending, pin::pin, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
-/// More than a jumbo frame, so that a wrong MTU fails the probe. Every region is larger.
+/// More than the largest Ethernet packet, so that a wrong MTU fails the probe. Every region is larger.
 pub(super) const PROBE_BYTES: u16 = 16 << 10;
 const NO_ANSWER: &str = "no answer in time";
 
@@ -152,6 +152,7 @@ impl<'a> Prober<'a> {
             },
             () = &mut timed_out => NO_ANSWER.to_owned(),
         };
+        // The read has failed. That counts against the path only if neither its rail nor a new read key explains it.
         if rails.judge(node, key.rail).await {
             return Err(PathError::NotProbed {
                 why: format!("its rail at {address} has failed, and the others take over"),

@@ -47,7 +47,7 @@ pub(crate) struct Endpoints {
     pub(super) open: Mutex<HashMap<EndpointId, Arc<ClientEndpoint>>>,
     /// Endpoints that a new route has replaced, and whose transfers may still run.
     replaced: Mutex<Vec<(EndpointId, Weak<ClientEndpoint>)>>,
-    /// Counts the aborts of reads, and is locked during each.
+    /// Counts the aborts of reads, and is locked during each. A read that fails after the count has risen starts again.
     pub(super) aborts: Mutex<u64>,
     /// How many slabs are armed through each lane.
     lanes: Mutex<HashMap<(NodeId, FabricAddress), usize>>,
@@ -142,6 +142,7 @@ impl Endpoints {
         self.matching(|_, direction| direction == Direction::Read)
     }
 
+    /// The wanted endpoints, including replaced ones that a transfer still holds.
     pub(super) fn matching(&self, is_wanted: impl Fn(NodeId, Direction) -> bool) -> Vec<Arc<ClientEndpoint>> {
         let open = self.open.lock();
         let mut replaced = self.replaced.lock();
@@ -222,6 +223,7 @@ impl Endpoints {
         }
     }
 
+    /// The endpoint named `id`. Opens one if there is none, or if the rail's route or provider has changed.
     pub(super) fn endpoint(
         &self,
         id: EndpointId,

@@ -30,6 +30,7 @@ pub(crate) struct Source {
     pub(crate) width: usize,
 }
 
+/// One stripe of one rail: the local endpoint, and the remote address and read key there.
 #[derive(Clone, Debug)]
 struct ReadPath {
     id: EndpointId,
@@ -145,7 +146,8 @@ impl Endpoints {
         Err(error)
     }
 
-    /// A path to the region on a rail that has not failed.
+    /// A way to read the region on a rail that has not failed. There is none for a staged page, or if the region has
+    /// lost its contents since.
     fn other_path(&self, source: &Source, bytes: u64) -> Option<ReadPath> {
         let (region, incarnation) = source.region?;
         let record = self.session.control.view().read().record(region, incarnation).cloned()?;

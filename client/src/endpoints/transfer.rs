@@ -37,7 +37,8 @@ pub(crate) struct Target<'a> {
 }
 
 impl Endpoints {
-    /// Writes `pieces` and then `lent`, `bytes` in total, to `target`. On success the data is visible there.
+    /// Writes `pieces` of registered memory and then `lent`, a payload in the application's own memory, to `target`.
+    /// They have `bytes` in total. On success the data is visible there.
     ///
     /// A failure does not mark the node as failed: the caller must first rule out a closed lane.
     pub(crate) async fn write(
@@ -60,7 +61,8 @@ impl Endpoints {
                     (None, None) => unreachable!("a write has bytes"),
                 });
                 let outcome = self.supervise(id, &endpoint, write).await;
-                // `net` waits forever on a lane that closed during the handshake, even once a new lane has its port.
+                // The TCP provider `net` waits forever on a lane that closed during the handshake, even once a new lane
+                // has its port. The next write therefore gets a new endpoint.
                 let is_stuck = outcome == Err(OperationError::NotStarted) && endpoint.in_flight() == 0;
                 if is_stuck && !endpoint.provider().is_card() {
                     // Writes that still wait keep the old endpoint until they end.
@@ -146,11 +148,13 @@ impl Endpoints {
     /// Whether the rail is to blame for a transfer that ended with `error`. May probe it, within `wait`.
     pub(crate) async fn is_rail_at_fault(&self, node: NodeId, rail: u32, error: &OperationError, wait: Wait) -> bool {
         match self.rails.has_failed(node, rail) {
-            // A transfer that timed out has had its rail probed.
+            // A transfer that timed out had its rail probed while it stalled. Any other error needs a probe now.
             Some(false) if !matches!(error, OperationError::Deadline | OperationError::NotStarted) => {
                 Box::pin(wait.restarted().run(&Activity::default(), self.rails.judge(node, rail))).await == Some(true)
             }
-            known => known == Some(true),
+            Some(has_failed) => has_failed,
+            // The node has only this rail, so the failure counts against its path.
+            None => false,
         }
     }
 

@@ -34,6 +34,7 @@ pub(super) fn make_room_for(endpoints: usize) {
     }
 }
 
+/// Twice the soft limit, within the hard one. `None` if the soft limit suffices or cannot rise.
 fn raised(limit: Rlimit, endpoints: usize) -> Option<u64> {
     let soft = limit.current.filter(|soft| endpoints as u64 * FILES_PER_ENDPOINT > soft / 2)?;
     Some(soft.saturating_mul(2).min(limit.maximum.unwrap_or(u64::MAX))).filter(|raised| *raised > soft)

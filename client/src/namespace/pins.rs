@@ -3,6 +3,9 @@
 //! Like a lease, a pin is timed on the boot clock from when its request was sent, less one percent (*Leases hold*).
 //! Pinned reads use the normal read path but never resolve, so they cannot return another version. The shard's reply is
 //! kept so that it can be verified again after a revocation.
+//!
+//! A pin consists of *parts*, one for each call to a shard. The block client also uses [`Pin`] for the replies of its
+//! lookups, whose parts it renews and releases itself.
 
 use crate::{
     boxed,
@@ -132,6 +135,7 @@ pub(crate) async fn pin(
     loop {
         let shards = session.control.shards();
         let pinned = pin_once(shared, namespace, keys, ms, deadline).await;
+        // A restore may have changed the number of shards meanwhile. The keys must then be grouped again.
         if session.control.shards() == shards {
             return pinned;
         }
@@ -480,8 +484,8 @@ impl ShardPin {
     }
 
     fn record_renewal(&self, sent: Duration, ms: u32) {
-        let mut known = self.end.lock();
-        *known = end(sent, ms).max(*known);
+        let mut pin_end = self.end.lock();
+        *pin_end = end(sent, ms).max(*pin_end);
     }
 
     #[boxed]

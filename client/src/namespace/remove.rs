@@ -46,6 +46,7 @@ pub(crate) async fn delete_many(
     cache.lock().invalidate(namespace, &keys, session.options.clock.boot());
     let shards = session.control.shards();
     let mut results = send_all(session, namespace, shards, &items, deadline).await;
+    // A restore has changed the number of shards. Only the deletes that went to a wrong shard are repeated.
     if session.control.shards() != shards {
         let (refused, items): (Vec<_>, Vec<_>) =
             results.iter_mut().zip(items).filter(|(result, _)| is_misrouted(result)).unzip();
@@ -54,6 +55,7 @@ pub(crate) async fn delete_many(
             *result = repeated;
         }
     }
+    // A descriptor that was resolved during the delete may also be stale.
     cache.lock().invalidate(namespace, &keys, session.options.clock.boot());
     results
 }

@@ -2,6 +2,8 @@
 //!
 //! This module merges the replies of the shards. Each reply is a snapshot taken during the call (*Linearizable*), but
 //! there is no common snapshot across shards.
+//!
+//! A *page* here is one stretch of a listing, and a *part* is one shard's contribution to it.
 
 use crate::{
     boxed,
@@ -33,6 +35,7 @@ pub(crate) async fn leading_run(session: &Session, namespace: NamespaceId, keys:
     loop {
         let shards = session.control.shards();
         let run = leading_run_once(session, namespace, keys, deadline).await;
+        // A restore may have changed the number of shards meanwhile. The keys must then be grouped again.
         if session.control.shards() == shards {
             return run;
         }
@@ -68,8 +71,8 @@ async fn leading_run_once(
             first = stop;
         }
     }
-    let (run, known) = first;
-    known.map(|()| run)
+    let (existing, outcome) = first;
+    outcome.map(|()| existing)
 }
 
 fn bit(bits: &[u8], position: usize) -> bool {

@@ -348,6 +348,7 @@ impl Reader {
                     get.fail(error);
                     continue;
                 }
+                // This durable value is only in journals, which a later step reads.
                 Ok(Some(found)) if found.copies.is_empty() => State::Unresolved { stale: None },
                 Ok(Some(found)) => {
                     cache.insert(namespace, &get.key, &found, now);
@@ -372,7 +373,8 @@ fn count_done(gets: &[PendingGet]) -> usize {
     gets.iter().filter(|get| get.is_done()).count()
 }
 
-/// A fresh get depends on no clock. Any other accepts a cached descriptor, and so the leader lease as well.
+/// How the shard's leader must confirm that it still leads. A fresh get must depend on no clock, so it needs a
+/// majority. Any other get already trusts clocks for its cached descriptors, so the leader lease suffices.
 const fn confirmation(fresh: bool) -> Confirmation {
     if fresh { Confirmation::Majority } else { Confirmation::LeaderLease }
 }

@@ -3,6 +3,8 @@
 //! The bytes must have the expected CRC (*No wrong value*), and count only if their ticket is still valid after they
 //! have arrived (*Leases hold*). On a slow path a page is read in parts, and continued under further tickets.
 //! After any failure the caller repeats its request as a stream, which also tells whether the page is damaged.
+//!
+//! A *stream* carries the page in the gRPC reply instead, and needs no fabric.
 
 use crate::{
     checksum,
@@ -215,6 +217,7 @@ impl StagedReader {
             operation.end(outcome.as_ref().err());
             outcome.map_err(ReadFailure::Fabric)?;
             if read.is_expired(&*self.session.options.clock) {
+                // This part came too late and does not count. The earlier ones stay valid.
                 return if done > start { Ok(done) } else { Err(ReadFailure::Expired) };
             }
             done += bytes;

@@ -9,6 +9,9 @@
 //! A `cache` value is resolved at most twice, with two exceptions: a region's read key has changed, or the lease
 //! expired while the rest of the batch made progress. In the latter case a durable value is also resolved again before
 //! any journal is read. Pinned values are never resolved.
+//!
+//! A get is *located* while it has a descriptor with copies left to try. [`Steps`] is the state machine that turns the
+//! result of each step into the next one.
 
 use super::pending::{PendingGet, RESOLVES_MAX, State};
 use crate::error::GetError;
@@ -25,7 +28,7 @@ pub(crate) enum Source {
     Pinned { has_journals: bool },
 }
 
-/// What the driver does next.
+/// What the read loop does next.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Step {
     /// Resolve the gets that need it.

@@ -211,7 +211,7 @@ impl Control {
         R::from_bytes(reply).map_err(|status| Fault::of(&status))
     }
 
-    /// Like [`Control::try_node`], but calls a silent node too unless `skips_silent` is set.
+    /// Like [`Control::try_node`]. A probe passes false for `skips_silent`, to reach a node that other calls skip.
     pub(crate) fn send_to_node<'a>(
         &'a self,
         node: NodeId,
@@ -241,6 +241,7 @@ impl Control {
         self.unless_silent(node, attempt).await.map(Response::into_inner)
     }
 
+    /// Runs `attempt`, but fails as soon as calls to `node` are skipped. That needs a client with a silence limit.
     async fn unless_silent<R>(
         &self,
         node: NodeId,
@@ -376,7 +377,7 @@ impl Control {
         Err(CallError::Untrusted { why: error.to_string() })
     }
 
-    /// Ensures that the view has revocation list `number` or a later one.
+    /// Ensures that the view has the list of revoked serials with this `number`, or a later one.
     pub(crate) async fn ensure_revocations(&self, number: u64, deadline: Instant) -> Result<(), CallError> {
         if self.view.read().revocations() >= number {
             return Ok(());

@@ -2,6 +2,10 @@
 //!
 //! A command gets a new ID only if no attempt under the old one executed, or if a duplicate is harmless (*Idempotent
 //! commits*). `control.rs` sends the requests.
+//!
+//! A *request ID* lets a Raft group recognize a repeated command and return its first outcome. It has a random number
+//! and a *stamp*, which is the latest log time that the client knows. The group keeps outcomes only for `OUTCOME_KEPT`.
+//! It refuses an older stamp as *stale*, and names a *floor* that a new stamp must exceed.
 
 use quarry_proto::{cause::Cause, refusal::Refusal, v1};
 use quarry_wire::{limits::OUTCOME_KEPT, units::millis};

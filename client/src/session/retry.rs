@@ -5,6 +5,9 @@
 //! - All attempts of a put use one version, unless an applied `StaleVersion` has permanently rejected it.
 //! - A put succeeds if its own version is the current one.
 //! - After `UnknownGrant`, any other result is `Indeterminate`. The value is never rewritten automatically.
+//!
+//! A Commit has one *entry* for each written slot. An outcome is *applied* if the shard's state machine has produced
+//! it, which makes it final for that slot.
 
 use crate::error::{CallError, PutError};
 use quarry_cluster::{AttemptError, AttemptFailure, BACKOFF};

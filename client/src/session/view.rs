@@ -2,6 +2,8 @@
 //!
 //! The view does no I/O; `control.rs` feeds it. It verifies every statement that a read or write relies on (*Nothing
 //! unsigned*). A new generation drops all cached records and batches (*Epochs are monotonic*).
+//!
+//! A *batch* is a set of attestations under one signature.
 
 use crate::{
     config::locality::{Distance, Locality},
@@ -255,6 +257,8 @@ impl View {
             return;
         }
         let revocation_epoch = self.revocation_epoch();
+        // Replies can arrive out of order. Older changes must not overwrite what the view knows of nodes and
+        // namespaces.
         let is_newest = self.cluster.apply(&changes);
         if is_newest {
             self.liveness.extend(changes.data_nodes.iter().map(|it| (NodeId(it.node), it.alive && !it.revoked)));

@@ -6,6 +6,9 @@
 //!
 //! A durable Commit waits for disks, and a slow disk looks like a hanging coordinator. Its attempts are therefore
 //! hedged: the next holder starts after the usual timeout, but the earlier attempt keeps running.
+//!
+//! An *entry* of a Commit names one slot with the key, version and checksum of its value. `maybe_logged` says that an
+//! attempt without a reply may have reached the shard's log, so that the put may have taken effect.
 
 use crate::{
     session::{

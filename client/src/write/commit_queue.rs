@@ -1,4 +1,7 @@
 //! The group-commit queue of one slab. At most one task drains it; `commit.rs` runs that task.
+//!
+//! A *job* is one put's request to commit some slots, with one *entry* for each. Jobs that wait together share a
+//! Commit.
 
 use crate::session::{calls::Scope, retry::AttemptResult};
 use parking_lot::Mutex;

@@ -9,6 +9,7 @@ pub(crate) const PATHS_MAX: u32 = 8;
 /// The limits of dealing in one pool, in slots.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Dealer {
+    /// The number of links over which a write can be spread.
     pub(crate) paths: u32,
     /// A smaller share is not worth its commit. A slab with this many slots in flight is *busy*.
     pub(crate) share_min: u32,
@@ -72,6 +73,7 @@ impl Dealer {
     pub(crate) fn shortfall(self, supply: Supply, wanted: u32, share: u32) -> Shortfall {
         let Supply { slabs, busy, free, opening, stalled } = supply;
         let wanted = wanted.min(share.saturating_mul(self.paths));
+        // Slabs are needed for two reasons: to have enough free slots, and to give each share a link of its own.
         let for_room = wanted.saturating_sub(free).div_ceil(share).saturating_sub(opening);
         let width = (wanted.div_ceil(share) + busy).min(self.paths);
         let for_links = if wanted == 0 { 0 } else { width.saturating_sub(slabs + opening) };

@@ -4,6 +4,9 @@
 //! caller's memory behind a separate header, unless an RDMA card would have to register it first. Reserved payloads
 //! (`reserve.rs`) get their headers in place. On a retry a reserved payload stays where it is and gets a separate
 //! header, because an abandoned operation may still be reading the first one.
+//!
+//! A *part* is the values that one write carries. A payload is `Given` if it is copied, `Lent` if it is sent from the
+//! caller's memory, `Placed` if the caller has filled it into a reserved frame, and `Kept` on a retry of that.
 
 use crate::{
     checksum,

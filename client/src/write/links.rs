@@ -1,6 +1,8 @@
 //! What a writer knows of its links: how many there are, and the smallest share that is worth a commit.
 //!
 //! Slab pools use both numbers to deal a large write over several slabs. A *share* is the part that goes to one slab.
+//!
+//! A *link* is one rail of one host with data nodes. A share should take at least as long to write as to commit.
 
 use crate::{endpoints::rails::Rails, session::Session, write::deal::PATHS_MAX};
 use parking_lot::Mutex;
@@ -37,7 +39,7 @@ impl Links {
         self.paths.load(Ordering::Relaxed)
     }
 
-    /// Counts the rails at the addresses of the live data nodes.
+    /// Estimates the number of links: the hosts of the live data nodes, times the most rails in use on the first few.
     pub(crate) fn count_paths(&self, session: &Session, rails: &Rails) {
         let view = session.control.view().read();
         let paths = distinct_addresses(view.live_nodes().into_iter().filter_map(|node| view.node(node)));

@@ -64,7 +64,8 @@ pub(crate) async fn open(
             Step::Opened(slab) => return Ok(slab),
             Step::Retry(after, error) => (after, error),
         };
-        // Journal shortages are polled by Arm. One that the deadline cuts short would mark its holder as failed.
+        // Only an Arm shows whether a journal has room again. An Arm that the deadline cuts short would mark its holder
+        // as failed, so a durable retry needs time to spare.
         let needed = if opener.is_durable() { 2 * after } else { after };
         if Instant::now() + needed >= deadline || session.is_closing() {
             return Err(error);
@@ -160,7 +161,13 @@ impl Opener<'_> {
         let mut no_room = None;
         for (outcome, holder) in join_all(arms).await.into_iter().zip(&statement.holders) {
             let node = holder.region.node;
-            let Err(why) = outcome.map(|holder| armed.push(holder)) else { continue };
+            let why = match outcome {
+                Ok(holder) => {
+                    armed.push(holder);
+                    continue;
+                }
+                Err(why) => why,
+            };
             tracing::debug!(%node, %why, "failed to arm holder");
             if let Fault::Refused(refusal) = &why
                 && let Refusal::NoSpace(it) = &**refusal
@@ -178,6 +185,7 @@ impl Opener<'_> {
             release_grant(session, statement, nodes.into_iter(), SlabUsage::default()).await;
             return Step::Retry(pause, error);
         }
+        // `least` is the minimum number of copies for a put to succeed.
         let needed = usize::from(statement.least).max(1);
         let reached = armed.len();
         if reached < needed {
@@ -193,8 +201,8 @@ impl Opener<'_> {
         Step::Opened(Slab::new(grant, armed, write_until))
     }
 
-    /// Decides whether to repeat a refused grant request. Even a terminal shortage may end once failed nodes are
-    /// eligible again.
+    /// Decides whether to repeat a refused grant request. The shard calls a shortage *terminal* if it expects no space
+    /// to become free. Even that may end once this client stops avoiding its failed nodes.
     fn after_refusal(&mut self, refusal: Refusal, has_failed_nodes: bool) -> Result<Step, PutError> {
         let backoff = retry::pause(self.attempt);
         let requested = |ms| Duration::from_millis(ms).min(PAUSE_MAX).max(backoff);
@@ -217,7 +225,6 @@ impl Opener<'_> {
             }
             (None, Refusal::NoSpace(it)) if may_end => {
                 // Any commit may free a bulk slab, long before the expiry that the shard can predict.
-
                 let after = if self.is_durable() {
                     retry::pause(self.attempt / POLLS_PER_DOUBLING)
                 } else {

@@ -121,7 +121,8 @@ impl Round {
     }
 }
 
-/// A part's index range in its batch, with the sorted holders that stored it or its values' result if too few did.
+/// A part's index range in its batch, and the sorted holders that stored it. If too few did, it has its values' result
+/// instead: `Err(Ok(_))` goes to the retry policy, and `Err(Err(_))` is a fault of this host that ends the put.
 type WrittenPart = (Range<usize>, Result<Vec<NodeId>, Result<AttemptResult, PutError>>);
 
 impl PutPipeline<'_> {
@@ -408,7 +409,7 @@ impl PutPipeline<'_> {
         let pool = self.pool.key;
         value.slots += 1;
         loop {
-            // A page gets no time for a retry here, because its put repeats it.
+            // A page of an object gets no time for a retry here, because the object's writer repeats it.
             let left =
                 if pool.terms.pages { Duration::ZERO } else { self.deadline.saturating_duration_since(Instant::now()) };
             let progress = PutProgress { own: value.version, slots: value.slots, stale: value.stale, left };

@@ -167,6 +167,7 @@ impl HolderWriter<'_> {
                 (Some(admitted), Err(WriteFailure::Operation(error))) => admitted.end(Some(error)),
                 _ => false,
             };
+            // Later values then go to a new slab, which avoids the slow node.
             if is_late && slow::nodes(session, endpoints).contains(&holder.node) {
                 slab.retire();
             }
@@ -188,7 +189,8 @@ impl HolderWriter<'_> {
             let has_moved =
                 || endpoints.last_completion(holder.node, holder.rail, Direction::Write).is_some_and(|at| at > began);
             if Instant::now() >= end && has_moved() && session.control.paths.limits().is_none() {
-                // The call was too short for this path, which is slow but works. A client that skips nodes backs off.
+                // The deadline was too short for this path, which is slow but works, so the node has not failed. Only a
+                // client with a silence limit goes on to count this against the node.
                 return Err(error);
             }
             let should_probe =

@@ -6,6 +6,8 @@
 //!
 //! A claim whose writes have all completed is closed as drained, so that the reuse of its memory does not close the lane
 //! under the writer's other slabs. A write that failed or was cancelled may still land, so it keeps the fence.
+//!
+//! A *retired* slab hands out no more slots. Its *keeper task* is in `slab_pool.rs`.
 
 use crate::{
     endpoints::{Endpoints, Target},
@@ -30,8 +32,8 @@ use tokio::{
 
 /// Timeout for closing the claims and sealing the slab.
 const SEAL_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a seal waits for the closes. The memory that it frees can be granted at once, and an open claim on it would
-/// cost the lane.
+/// How long a seal waits for the claims to close. The memory that it frees can be granted again at once, and a holder
+/// that still had an open claim on it would fence this writer by closing its lane.
 const CLOSE_LEAD: Duration = Duration::from_millis(100);
 
 /// A verified grant and its signed encoding.

@@ -4,6 +4,9 @@
 //! A reservation takes the oldest slab that is not busy, so the shares of a large write and concurrent small writes go
 //! to different slabs (`deal.rs`). With a single path no slab is ever busy, and a pool opens one slab at a time. All
 //! callers wait for the same background tasks, which continue if they are cancelled.
+//!
+//! A *share* is the part of a write that goes to one slab, and a slab is *busy* while it has at least the smallest
+//! share in flight. The *shortfall* is the slabs that must be opened for the pending puts.
 
 use crate::{
     endpoints::Endpoints,
@@ -345,6 +348,7 @@ impl SlabPool {
         let mut started_here = false;
         loop {
             let dealer = pools.dealer(self.key.slot_size);
+            // A full share briefly waits for a new slab rather than join a busy one, if its deadline allows that.
             let may_wait =
                 demand.slots >= dealer.share_min && now < began + OPENING_WAIT_MAX && now + OPENING_WAIT_MAX < deadline;
             let openings: Vec<Opened> = {
@@ -425,6 +429,7 @@ impl SlabPool {
         let now = state.used;
         let supply = state.supply(dealer, now);
         let mut shortfall = state.shortfall(dealer, supply, demand.deal.share);
+        // The shard is short of memory, so only the slabs that a put waits for are opened.
         if reservation.slab.granted.is_on_demand {
             return self.open(pools, state, shortfall, now);
         }

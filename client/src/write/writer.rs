@@ -82,7 +82,8 @@ impl Writer {
         }
     }
 
-    /// Writes all of `items`. One result per item, in order. Boxed for the same reason as a get.
+    /// Writes all of `items`. One result per item, in order. The future is boxed, so that the write path is
+    /// compiled once and not in each caller.
     pub(crate) fn put_many(
         self: &Arc<Self>,
         namespace: NamespaceId,

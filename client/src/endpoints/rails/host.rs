@@ -2,6 +2,11 @@
 //!
 //! `selector.rs` asks here for the *route* to each rail of a data node, which is the local address to connect from.
 //! This file reads the host's interfaces, and `pairing.rs` chooses among them.
+//!
+//! A *card* is an RDMA card, and any other rail uses TCP. This file also finds two drawbacks that worsen a route's
+//! rank, so that it is used only if no better one works. A rail is a *fallback* if it has the transport that the client
+//! does not prefer. An interface is *far* if it is attached to another NUMA node (a group of processors with their own
+//! memory) than the one that this process is confined to.
 
 use super::{
     HAS_CARD,
@@ -20,13 +25,14 @@ use std::{
 
 const VARIABLE: &str = "QUARRY_RAILS";
 
+/// The addresses of this host that a client may use for the fabric.
 #[derive(Debug)]
 pub(crate) struct LocalRails {
     /// The rails that the user has named. Without any, the client may use all addresses.
     names: Vec<RailName>,
     /// The one local address to use, if configured. It overrides `names`.
     bind: Option<IpAddr>,
-    /// Whether the configured provider is one for TCP.
+    /// Whether the user has configured a provider for TCP. Otherwise the client prefers cards.
     prefers_sockets: bool,
     salt: usize,
     /// Ensures that the warning about rails that share an interface is logged once.
@@ -36,7 +42,8 @@ pub(crate) struct LocalRails {
 }
 
 impl LocalRails {
-    /// Without `names`, reads them from `$QUARRY_RAILS`.
+    /// Parses `names`, or else `$QUARRY_RAILS`. It suffices that one of them matches an address now, because the other
+    /// interfaces may get theirs later.
     pub(crate) fn new(names: Option<Vec<String>>, options: &Options) -> Result<Self, ConnectError> {
         let option = if names.is_some() { "rails" } else { VARIABLE };
         let invalid = |expected: &str, found| ConnectError::Option { option, expected: expected.to_owned(), found };
@@ -84,17 +91,20 @@ impl LocalRails {
         self.salt
     }
 
-    /// The local address for a node with one rail.
+    /// The local address from which to reach `ip`, for a node of which only one rail is known.
+    ///
+    /// It is the configured address, or else one of the named rails, or else the kernel's choice. An endpoint must bind
+    /// some address, so localhost stands in if there is no route, or if the node's fabric address has no `ip`.
     pub(crate) fn address_towards(&self, provider: &str, ip: Option<IpAddr>) -> IpAddr {
-        let named = |ip| {
+        let among_named_rails = |ip| {
             if !self.has_names() {
                 return None;
             }
-            let route = self.pair_all(&[Remote { provider, ip }]).pop().flatten()?;
-            Some(route.local)
+            let only_route = self.pair_all(&[Remote { provider, ip }]).pop().flatten();
+            only_route.map(|route| route.local)
         };
-        let found = self.bind.or_else(|| ip.and_then(named)).or_else(|| ip.and_then(routed_address));
-        found.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST))
+        let address = self.bind.or_else(|| ip.and_then(among_named_rails)).or_else(|| ip.and_then(routed_address));
+        address.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST))
     }
 
     /// Whether the user has named this host's rails, and all of them have an address.
@@ -118,20 +128,24 @@ impl LocalRails {
         routes
     }
 
+    /// Collects the interfaces that could serve each rail, and lets [`pair`] choose one. A rail that none of them
+    /// reaches gets `None`.
     fn pair_all(&self, rails: &[Remote<'_>]) -> Vec<Option<Route>> {
         let all = Interface::all().unwrap_or_default();
-        let own = own_numa_node();
+        // This is `None` if the process may run on several NUMA nodes. No interface is far then.
+        let process_numa = own_numa_node();
         let local = |interface: Interface| Local {
-            is_far: own.is_some_and(|own| interface.numa_node().is_some_and(|node| node != own)),
+            is_far: process_numa.is_some_and(|own| interface.numa_node().is_some_and(|node| node != own)),
             interface,
         };
         let route = |(number, &Remote { provider, ip }): (usize, &Remote<'_>)| {
             let is_card = Provider::is_card_name(provider);
             let mut interfaces = self.permitted(&all, is_card);
+            // Loopback addresses pair only with each other.
             interfaces.retain(|it| it.ip().is_loopback() == ip.is_loopback() && self.can_bind(provider, it.ip()));
             let locals: Vec<Local> = interfaces.into_iter().map(local).collect();
             let is_chosen = self.has_names() || self.bind.is_some();
-            let is_fallback = is_card == self.prefers_sockets;
+            let is_fallback = if self.prefers_sockets { is_card } else { !is_card };
             pair(
                 rails,
                 number,
@@ -141,6 +155,8 @@ impl LocalRails {
         rails.iter().enumerate().map(route).collect()
     }
 
+    /// The interfaces that the user allows for a rail on a card, or over TCP. A name that states a provider counts only
+    /// for that kind of rail.
     fn permitted(&self, all: &[Interface], is_card: bool) -> Vec<Interface> {
         if let Some(bind) = self.bind {
             return Interface::having(all, bind).into_iter().collect();
@@ -152,13 +168,15 @@ impl LocalRails {
         self.names.iter().filter(fits).flat_map(|name| name.select(all)).collect()
     }
 
+    /// Whether `provider` can open an endpoint at `ip`. TCP always can. A card's provider is asked once per address.
     fn can_bind(&self, provider: &str, ip: IpAddr) -> bool {
         let check = || Provider::named(provider).is_ok_and(|provider| provider.can_bind(ip));
         !Provider::is_card_name(provider) || *self.usable.lock().entry((provider.to_owned(), ip)).or_insert_with(check)
     }
 }
 
-/// Explains the mistake if `route` is over TCP, and shares an interface of this host with another of `routes`.
+/// Returns a warning if `route` is over TCP, and the kernel would send its packets through the interface of another of
+/// `routes`. That can happen if both are in one subnet, and the two rails then share one link.
 /// This call blocks its thread.
 pub(super) fn route_warning(route: &Route, routes: &[Option<Route>]) -> Option<String> {
     if routes.len() < 2 || Provider::is_card_name(&route.provider) {

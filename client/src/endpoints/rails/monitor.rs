@@ -2,6 +2,9 @@
 //!
 //! Each client runs one, and `selector.rs` sends it the jobs. Transfers leave a rail that fails its probe. See
 //! `docs/internals/slow-nodes.md` for all rules about slow and failed nodes.
+//!
+//! A rail is *lagging* if its transfers have seemed far slower than those on the node's other rails. Its next probe
+//! then also times it against one of them.
 
 use super::{
     Job,
@@ -50,15 +53,17 @@ pub(crate) async fn run(session: Arc<Session>, endpoints: Arc<Endpoints>, mut jo
     }
 }
 
+/// Probes a suspect rail, and repeats that for as long as it counts as failed. Each verdict wakes the transfers that
+/// wait on `judged`.
 async fn probe_until_working(session: &Session, endpoints: &Endpoints, node: NodeId, rail: u32) {
-    let known = endpoints.rails.node(node);
+    let node_rails = endpoints.rails.node(node);
     let mut pause = Duration::ZERO;
     loop {
-        let comparison = take_comparison(&mut known.table(), rail);
+        let comparison = take_comparison(&mut node_rails.table(), rail);
         let outcome = RailProber { session, endpoints, node, limit: probe_limit(session) }.run(rail, comparison).await;
         let is_live = session.control.view().read().live_nodes().contains(&node);
         {
-            let mut table = known.table();
+            let mut table = node_rails.table();
             record_probe(&mut table, node, rail, outcome, is_live);
             if !table.failed.contains(&rail) {
                 if table.lagging.contains(&rail) {
@@ -69,14 +74,15 @@ async fn probe_until_working(session: &Session, endpoints: &Endpoints, node: Nod
                 break;
             }
         }
-        known.judged.send_replace(());
+        node_rails.judged.send_replace(());
         pause = PAUSES.after(pause);
         sleep(pause).await;
     }
-    known.judged.send_replace(());
+    node_rails.judged.send_replace(());
 }
 
-/// Decides how the next probe judges the speed of `rail`, and clears the suspicion that it lags.
+/// Decides how the next probe judges the speed of `rail`, and clears the suspicion that it lags. A failed rail must
+/// meet a stricter limit to return, so that one near the limit does not come and go.
 fn take_comparison(table: &mut RailTable, rail: u32) -> Comparison {
     let was_lagging = table.lagging.remove(&rail);
     if table.failed.contains(&rail) {
@@ -92,6 +98,7 @@ fn take_comparison(table: &mut RailTable, rail: u32) -> Comparison {
 fn record_probe(table: &mut RailTable, node: NodeId, rail: u32, outcome: Option<Result<(), String>>, is_live: bool) {
     match outcome {
         Some(Err(why)) => {
+            // The table never marks the node's last working rail as failed.
             let is_new_failure = table.fail(rail);
             if is_new_failure {
                 let ip = table.rails.get(rail as usize).map(|it| &it.ip);

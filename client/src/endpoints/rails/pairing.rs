@@ -61,8 +61,14 @@ pub(super) struct Host<'a> {
     pub(super) salt: usize,
 }
 
-/// Pairs rail `number` by subnet, or else by route. Within one subnet the nth rail takes the nth address, because the
-/// cards of one position usually share a switch.
+/// Chooses the local address for rail `number`, or `None` if there is none. It takes the first of these:
+///
+/// 1. The rail's own address, if the node runs on this host.
+/// 2. An address in the rail's subnet.
+/// 3. The address that the kernel would send from.
+/// 4. Any address of the same IP version that the user has chosen.
+///
+/// Among several, the nth rail takes the nth address, because the cards of one position usually share a switch.
 pub(super) fn pair(rails: &[Remote<'_>], number: usize, host: &Host<'_>) -> Option<Route> {
     let Remote { provider, ip } = rails[number];
     let route = |local: &Local, is_routed| {
@@ -81,11 +87,15 @@ pub(super) fn pair(rails: &[Remote<'_>], number: usize, host: &Host<'_>) -> Opti
         let mut position = siblings(&rails[..number]);
         locals.sort_by_key(|local| local.interface.ip());
         if locals.len() > siblings(rails) {
+            // With more addresses than rails, positions do not match. Spread the clients over the near cards.
             let has_near = locals.iter().any(|local| !local.is_far);
             locals.retain(|local| !(has_near && local.is_far));
             position += host.salt;
         }
-        Some(route(locals[position.checked_rem(locals.len())?], is_routed))
+        if locals.is_empty() {
+            return None;
+        }
+        Some(route(locals[position % locals.len()], is_routed))
     };
     let neighbours: Vec<&Local> = host.locals.iter().filter(|local| local.interface.address.contains(&ip)).collect();
     if let Some(subnet) = neighbours.first().map(|local| local.interface.address) {

@@ -3,6 +3,10 @@
 //! The read and write paths call [`Rails`], which keeps one `RailTable` per node. A node is *described* once it has
 //! answered the call `DescribeFabric` with its rails and their read keys. Until then the client uses the rail of the
 //! region record, as rail 0. Work that no caller waits for goes to `monitor.rs` as a [`Job`].
+//!
+//! A node serves reads of a region through one endpoint per rail, which its reply calls a *reader*. Each reader has its
+//! own address and read key, and the region record names only one of them. A transfer normally starts at once with the
+//! keys that the client has. [`Rails::is_unprepared`] lists the cases in which it waits for the call.
 
 use super::{
     Route,
@@ -27,11 +31,13 @@ use tokio::{
 
 /// Smaller reads keep to one rail, so that a client with few bytes opens few connections.
 const SPREAD_BYTES_MIN: u64 = 256 << 10;
-/// How long a client with a card waits for the rails of a node. That card may still serve reads when no call is answered.
+/// How long a host with an RDMA card waits for a node's first list of rails. The wait is short, because the node's card
+/// may still serve reads on rail 0 while its process answers no call.
 const CARD_TIMEOUT: Duration = Duration::from_millis(750);
 /// The pause between `DescribeFabric` calls while a node opens its readers.
 const KEY_PAUSE: Duration = Duration::from_millis(20);
 
+/// Whether this host has an RDMA card.
 pub(crate) static HAS_CARD: LazyLock<bool> = LazyLock::new(has_card);
 
 /// The rails of all data nodes.
@@ -126,9 +132,11 @@ impl Rails {
         self.with(node, |table| table.working().best.max(1))
     }
 
-    /// The rails to request in an Arm. Slabs with consecutive indices get different ones.
+    /// The rails to request when a slab is armed, in order of preference. Slabs with consecutive indices prefer
+    /// different ones. So do the processes of a host, whose salts differ.
     pub(crate) fn for_slab(&self, node: NodeId, slab_index: usize) -> Vec<u32> {
         self.with(node, |table| {
+            // Some rail lacked a direct route a while ago. Describing the node also chooses the routes again.
             if table.has_old_routes() {
                 self.describe_later(node, table);
             }
@@ -148,7 +156,10 @@ impl Rails {
         })
     }
 
-    /// The rails over which to read `bytes` of a region. Empty if only the record's is known.
+    /// The rails over which to read `bytes` of a region. If there are none, the caller uses the record's rail.
+    ///
+    /// Has the node described in the background if the client has read enough to gain from more rails, if a rail of the
+    /// best rank lacks the current read key, or if a missing route may have returned.
     pub(crate) fn for_read(&self, record: &RegionRecord, bytes: u64) -> Vec<RailKey> {
         let node = record.region.node;
         self.with(node, |table| {
@@ -168,10 +179,11 @@ impl Rails {
         })
     }
 
-    /// Notes that a reply of `node` has said whether it has several rails.
+    /// Notes that the reply to an Arm has said whether `node` has several rails. A node with one needs no further call.
     pub(crate) fn note(&self, node: NodeId, has_rails: bool) {
         self.with(node, |table| {
-            if has_rails != table.are_several() {
+            let contradicts_table = has_rails != table.are_several();
+            if contradicts_table {
                 self.describe_later(node, table);
             } else if !has_rails {
                 table.described_at = Some(Instant::now());
@@ -185,17 +197,30 @@ impl Rails {
         }
     }
 
-    /// Whether a transfer with the node of `record` must first [wait](Self::prepare): rail 0 may not be the one to use.
+    /// Whether a transfer with the node of `record` must first wait in [`Self::prepare`]. There are two cases:
+    ///
+    /// - The node has several rails, and a read lacks the region's current key on all that work.
+    /// - The node is not described, and rail 0 may not suit this host: it needs a card, or the user has named the
+    /// rails.
     pub(crate) fn is_unprepared(&self, record: &RegionRecord, is_read: bool) -> bool {
         self.with(record.region.node, |table| {
             if table.are_several() {
-                return is_read && table.working().best > 0 && table.readable(record).rails.is_empty();
+                // A write gets its key from the Arm, so only a read can lack one.
+                if !is_read {
+                    return false;
+                }
+                let has_working_rail = table.working().best > 0;
+                return has_working_rail && table.readable(record).rails.is_empty();
             }
-            // A host with a card waits only once, because it can try rail 0 without an answer.
-            let has_waited = *HAS_CARD && table.asked_at.is_some();
-            table.described_at.is_none()
-                && !has_waited
-                && (self.local.has_names() || Provider::is_card_name(&record.provider))
+            if table.described_at.is_some() {
+                // The node has only the rail of its record.
+                return false;
+            }
+            if *HAS_CARD && table.asked_at.is_some() {
+                // A host with a card waits only once, because it can try rail 0 without an answer.
+                return false;
+            }
+            self.local.has_names() || Provider::is_card_name(&record.provider)
         })
     }
 
@@ -217,12 +242,13 @@ impl Rails {
         })
     }
 
-    /// Asks for the rails until the node is prepared or does not answer, for at most half of the time left.
+    /// Describes the node until the transfer [can start](Self::is_unprepared) or the node does not answer. Leaves at
+    /// least half of the remaining time to the transfer.
     pub(crate) async fn prepare(&self, record: &RegionRecord, is_read: bool, deadline: Instant) {
         let node = record.region.node;
         let now = Instant::now();
-        let is_new = self.with(node, |table| !table.are_several());
-        let timeout = if is_new && *HAS_CARD { CARD_TIMEOUT } else { self.session.options.attempt_timeout };
+        let is_list_unknown = self.with(node, |table| !table.are_several());
+        let timeout = if is_list_unknown && *HAS_CARD { CARD_TIMEOUT } else { self.session.options.attempt_timeout };
         let until = now + timeout.min(deadline.saturating_duration_since(now) / 2);
         // If the region has a newer incarnation, no key for `record` will ever come.
         let is_outdated = || {
@@ -239,16 +265,18 @@ impl Rails {
 
     /// Fetches the rails of `node` with their keys, and reports the failed ones to it. Returns whether it has answered.
     pub(crate) async fn describe(&self, node: NodeId, until: Instant) -> bool {
-        let known = self.node(node);
-        let wanted = Instant::now();
+        let node_rails = self.node(node);
+        let requested_at = Instant::now();
+        // This yields `None` if the node has not answered.
         let fetch = async {
-            let _describing = known.describing.lock().await;
-            if known.table().described_at.is_some_and(|at| at > wanted) {
+            let _describing = node_rails.describing.lock().await;
+            if node_rails.table().described_at.is_some_and(|at| at > requested_at) {
+                // Another caller has fetched the rails while this one waited for the lock.
                 return Some(());
             }
             let began = Instant::now();
             let failed_rails = {
-                let table = known.table();
+                let table = node_rails.table();
                 table.failed.iter().copied().filter(|rail| table.is_wanted(*rail)).collect()
             };
             let request = v1::DescribeFabricRequest { failed_rails };
@@ -266,7 +294,7 @@ impl Rails {
                 routes = spawn_blocking(move || local.routes(&listed)).await.ok()?;
             }
             let down: Vec<u32> = (0..).zip(&rails).filter(|(_, rail)| rail.is_down).map(|(number, _)| number).collect();
-            let mut table = known.table();
+            let mut table = node_rails.table();
             table.rails = rails;
             table.routes = routes;
             table.described_at = Some(began);
@@ -306,16 +334,16 @@ impl Rails {
     /// Has `rail` probed, and returns whether it has failed.
     pub(crate) async fn judge(&self, node: NodeId, rail: u32) -> bool {
         self.suspect(node, rail);
-        let known = self.node(node);
+        let node_rails = self.node(node);
         let is_judged = |(): &()| {
-            let table = known.table();
+            let table = node_rails.table();
             table.failed.contains(&rail) || !table.probed.contains(&rail)
         };
-        let mut judged = known.judged.subscribe();
+        let mut judged = node_rails.judged.subscribe();
         tokio::select! {
             _ = judged.wait_for(is_judged) => {}
             () = self.session.closing() => {}
         }
-        known.table().failed.contains(&rail)
+        node_rails.table().failed.contains(&rail)
     }
 }

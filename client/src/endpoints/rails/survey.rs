@@ -39,29 +39,39 @@ pub(crate) async fn probe_all(session: &Session, endpoints: &Endpoints, limit: D
     probes.buffered(PathProbe::CONCURRENT_MAX).concat().await
 }
 
+/// Probes those rails of one node that this host is meant to use. A node with a single rail lists none, and so has no
+/// results.
 async fn probe_node(prober: RailProber<'_>) -> Vec<RailProbe> {
     let prober = &prober;
     let node = prober.node;
-    let known = &prober.endpoints.rails;
-    known.describe(node, Instant::now() + prober.limit).await;
-    let (rails, routes) = known.with(node, |table| (table.rails.clone(), table.routes.clone()));
+    let selector = &prober.endpoints.rails;
+    selector.describe(node, Instant::now() + prober.limit).await;
+    let (rails, routes) = selector.with(node, |table| (table.rails.clone(), table.routes.clone()));
     let routes = &routes;
     let probe = |(rail, described): (u32, v1::Rail)| async move {
         let outcome = match &routes[rail as usize] {
             None => Err("this host has no address that reaches it".to_owned()),
+            // The kernel would send this rail's packets through the interface of another.
             Some(route) if let Some(why) = route_warning(route, routes) => Err(format!("on this host, {why}")),
             Some(_) => {
+                // Under a lenient comparison, a rail is too slow only if it takes eight times as long as another. The
+                // probe returns `None` if it proves nothing, for example because the node is silent.
                 prober.run(rail, Comparison::Lenient).await.unwrap_or_else(|| Err("it could not be probed".to_owned()))
             }
         };
         RailProbe { node, rail, address: described.ip, outcome }
     };
-    // The result omits the rails that the user's choice excludes, and those that need a card which this host lacks.
+    // A rail that this host is not meant to use is no fault, so the result omits it. A user who has named this host's
+    // rails has excluded the other subnets on purpose. That is not assumed if a named rail has lost its address, or if
+    // the node is reached only through routers.
     let shares_subnet = |route: &Option<Route>| route.as_ref().is_some_and(|route| !route.rank.is_routed);
-    let has_left_out_others = known.local.are_chosen_and_present() && routes.iter().any(shares_subnet);
+    let excludes_other_subnets = selector.local.are_chosen_and_present() && routes.iter().any(shares_subnet);
     let is_for_this_host = |(rail, described): &(u32, v1::Rail)| {
-        let is_left_out = has_left_out_others && !shares_subnet(&routes[*rail as usize]);
-        !is_left_out && (*HAS_CARD || !Provider::is_card_name(&described.provider))
+        if excludes_other_subnets && !shares_subnet(&routes[*rail as usize]) {
+            return false;
+        }
+        // A rail on an RDMA card needs a card in this host too.
+        *HAS_CARD || !Provider::is_card_name(&described.provider)
     };
     join_all((0..).zip(rails).filter(is_for_this_host).map(probe)).await
 }

@@ -93,7 +93,8 @@ impl RailTable {
         rank(rail).is_some_and(|rank| best.is_none_or(|best| rank <= best))
     }
 
-    /// Whether an address or a link of this host may have returned since the routes were chosen.
+    /// Whether to choose the routes again: some rail had no working interface in its subnet, and one may have come up
+    /// since.
     pub(super) fn has_old_routes(&self) -> bool {
         self.routes.iter().any(|route| !route.as_ref().is_some_and(|route| route.rank.is_direct()))
             && self.described_at.max(self.asked_at).is_some_and(|at| at.elapsed() >= ROUTES_KEPT)
@@ -109,7 +110,8 @@ impl RailTable {
         is_due
     }
 
-    /// Whether `record` names `rail`.
+    /// Whether the address and read key in `record` belong to `rail`. Without a list of rails, they are those of rail
+    /// 0.
     pub(super) fn has_record(&self, rail: u32, record: &RegionRecord) -> bool {
         let Some(rail) = self.rails.get(rail as usize) else { return rail == 0 };
         let ip = FabricAddress::from_bytes(record.address.as_bytes()).ok().and_then(|address| address.ip());
@@ -128,7 +130,8 @@ impl RailTable {
         self.rotation
     }
 
-    /// The key of the region on `rail`, unless it is older than `record`.
+    /// The node's endpoint for reads of the region on `rail`, with its read key. `None` if the node has listed none, or
+    /// one that is older than `record`.
     pub(super) fn reader(&self, rail: u32, record: &RegionRecord) -> Option<&v1::RailReader> {
         self.rails.get(rail as usize)?.readers.iter().find(|reader| {
             reader.region == record.region.index.0

@@ -61,10 +61,14 @@ impl RailProber<'_> {
         if !self.describe().await {
             return None;
         }
-        if self.endpoints.rails.with(self.node, |table| Some(table.rails.get(rail as usize)?.is_down))? {
+        // The probe is inconclusive if the node does not list this rail.
+        let is_down =
+            self.endpoints.rails.with(self.node, |table| table.rails.get(rail as usize).map(|it| it.is_down))?;
+        if is_down {
             return Some(Err("the node sees no link".to_owned()));
         }
-        let connection = match self.connect(self.targets(rail)?) {
+        let targets = self.targets(rail)?;
+        let connection = match self.connect(targets) {
             Ok(connection) => connection,
             Err(error) => return Some(Err(error.to_string())),
         };
@@ -89,6 +93,7 @@ impl RailProber<'_> {
         self.endpoints.rails.describe(self.node, Instant::now() + self.limit).await
     }
 
+    /// `None` unless the node has listed a current read key for its first region on `rail`.
     fn targets(&self, rail: u32) -> Option<Targets> {
         let record = self.session.control.view().read().first_record(self.node).cloned()?;
         self.endpoints.rails.with(self.node, |table| {
@@ -107,7 +112,8 @@ impl RailProber<'_> {
         Ok(Connection { reader: open()?, writer: open()?, targets })
     }
 
-    /// Times `own` and a working rail of the same rank side by side. Returns why `own` is too slow, if it is.
+    /// Times `own` and a working rail of the same rank side by side. Returns why `own` is too slow, if it is. It passes
+    /// if there is no such rail, or if that one fails its own transfers.
     async fn compare(&self, own: &Connection, comparison: Comparison) -> Option<String> {
         let rail = own.targets.read.rail;
         let other = self.endpoints.rails.with(self.node, |table| {
@@ -144,7 +150,8 @@ fn proven_failure(
     write: Result<(), OperationError>,
     has_moved: impl Fn(Direction) -> bool,
 ) -> Option<String> {
-    // Transfers in one direction congest the other too, but then neither probe passes.
+    // Heavy traffic in one direction can congest both. It then fails the read and the write alike, so it excuses a
+    // failure of both, but not a failure of the other direction alone.
     match (read, write) {
         (Ok(()), Ok(())) => None,
         (Err(_), Err(_)) if has_moved(Direction::Read) || has_moved(Direction::Write) => None,
@@ -175,7 +182,7 @@ impl Drop for Connection {
 }
 
 impl Connection {
-    /// Reads and writes more than a jumbo frame.
+    /// Reads and writes more than the largest Ethernet packet, so that a wrong MTU shows.
     async fn reach(&self, deadline: Instant) -> [Result<(), OperationError>; 2] {
         let bytes = PROBE_BYTES.into();
         tokio::join!(self.read(bytes, deadline), self.write(bytes, deadline)).into()

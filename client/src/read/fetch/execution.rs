@@ -4,6 +4,10 @@
 //! transfer. A payload is either read into the window and copied once, or read directly into its destination
 //! (`payload_target.rs`). Either way `check.rs` verifies it in memory that no other party can write. A cancelled call,
 //! or a read that loses to its hedge, frees its memory when its operations complete.
+//!
+//! A *plan* (`plan.rs`) names one copy of each wanted value. A *run* is a range of adjacent frames that one read
+//! fetches. A run has a *fallback* if all its values have another copy. A read is *overdue* shortly before it is late
+//! enough for a hedge, and no hedge goes to a node with an overdue read.
 
 use crate::{
     checksum::{self, Sum},
@@ -158,7 +162,8 @@ impl<'e, 'a> Execution<'e, 'a> {
         while let Some(permit) = next {
             let began = Instant::now();
             let posting = Posting { slot: permit.slot, wait: Wait::until };
-            // A hedge must not give up a lease that the first read may still meet.
+            // A run whose lease would end within `latency` gives that lease up. A hedge must not, because the first
+            // read may still finish in time.
             let latency = if self.is_hedge { Duration::ZERO } else { permit.latency };
             let was_read = self.execute(&self.plan.runs[permit.run], &mut window, posting, latency).await;
             let mut schedule = schedule.lock();
@@ -186,7 +191,8 @@ impl<'e, 'a> Execution<'e, 'a> {
         false
     }
 
-    /// A dead node should cost one timeout, not one per run. And data that arrives after its lease could not be used.
+    /// Why `run` should fail without being read, if it should. A dead node should cost one timeout, not one per run.
+    /// And data that arrives after its lease could not be used.
     fn reason_to_skip(&self, run: &Run, latency: Duration) -> Option<CopyError> {
         if self.stalled.lock().contains(&self.node(run)) {
             return Some(self.unreachable(run, &"another read from this node has just timed out"));
@@ -375,6 +381,7 @@ impl<'e, 'a> Execution<'e, 'a> {
         if further.is_empty() {
             return self.post(run, first, posting).await;
         }
+        // The parts take turns on the rails if there are several, and otherwise stay on one stripe.
         let step = usize::from(self.sources[run.region].as_ref().is_ok_and(|source| source.width > 1));
         let post =
             |(index, part)| self.post(run, part, Posting { slot: posting.slot + index * step, wait: Wait::until });

@@ -70,6 +70,8 @@ impl HedgePolicy {
         self.unit_delay * units(bytes)
     }
 
+    /// Moves the estimate towards the upper quartile, adds to the bytes that hedges may read, and stops avoiding
+    /// `node`.
     pub(crate) fn record_read(&mut self, node: NodeId, bytes: u64, took: Duration) {
         let delay = self.unit_delay;
         self.unit_delay = if DELAY_FACTOR * took > self.delay(bytes) {

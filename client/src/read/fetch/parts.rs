@@ -57,7 +57,8 @@ fn part(span: &Arc<Span>, range: Range<usize>, header: usize) -> Result<Part, Fa
     Ok(Part { offset, bytes, local: Pieces::one(LocalBuffer::of_span(span, range)?) })
 }
 
-/// At least one range. The last takes the remainder, so that no operation is tiny. The largest part of a block takes one.
+/// Cuts `bytes` into at least one range. The last takes the remainder, so that no operation is tiny. Up to 2 MiB, the
+/// size of a block part, thus need only one operation.
 fn cut(bytes: usize) -> impl Iterator<Item = Range<usize>> {
     let count = (bytes.saturating_sub(1) / PART_BYTES).max(1);
     (1..=count).map(move |number| (number - 1) * PART_BYTES..if number == count { bytes } else { number * PART_BYTES })

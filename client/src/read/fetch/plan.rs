@@ -192,8 +192,9 @@ impl Plan {
         preference: Preference<'_>,
     ) -> Result<(usize, u64, bool), CopyError> {
         let first = found.copies.first().ok_or(CopyError::NotResident)?;
-        let known = |copy: &usize| view.record(found.copies[*copy].region, found.copies[*copy].incarnation).is_some();
-        let untried = (0..found.copies.len()).filter(|copy| tried >> copy & 1 == 0).filter(known);
+        let has_record =
+            |copy: &usize| view.record(found.copies[*copy].region, found.copies[*copy].incarnation).is_some();
+        let untried = (0..found.copies.len()).filter(|copy| tried >> copy & 1 == 0).filter(has_record);
         let rank = |copy: usize| {
             let node = found.copies[copy].region.node;
             let load = if found.payload_bytes >= DIRECT_BYTES { self.load(node) } else { 0 };
@@ -223,6 +224,8 @@ impl Plan {
         })
     }
 
+    /// Sorts the frames, and joins neighbours into runs. A large frame that goes directly to its destination stays
+    /// alone.
     fn join(&mut self) {
         self.frames.sort_unstable_by_key(|frame| (frame.region, frame.offset));
         for (index, frame) in self.frames.iter().enumerate() {
@@ -272,7 +275,11 @@ fn pick<R: Ord>(copies: impl Iterator<Item = usize>, rank: impl Fn(usize) -> R, 
         }
         count += 1;
     }
-    for _ in 0..spread.checked_rem(ties.count_ones().into())? {
+    if count == 0 {
+        return None;
+    }
+    // Each step clears the lowest bit, and so passes over one of the tied copies.
+    for _ in 0..spread % u64::from(ties.count_ones()) {
         ties &= ties - 1;
     }
     Some((ties.trailing_zeros() as usize, count > 1))

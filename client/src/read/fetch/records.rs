@@ -92,9 +92,9 @@ impl RecordLookups {
         let mut attempt = 0;
         let mut status = None;
         loop {
-            let Some(known) = newest() else { return false };
-            last.observe(incarnation, known);
-            if known > epoch {
+            let Some(newest_epoch) = newest() else { return false };
+            last.observe(incarnation, newest_epoch);
+            if newest_epoch > epoch {
                 self.endpoints.clear_failures(region.node);
                 return true;
             }

@@ -2,6 +2,8 @@
 //!
 //! A stripe is one of a region's reader endpoints, with a connection and a thread of its own at both ends. A batch
 //! never waits for a lookup: it reads through the endpoint of the region record until the others are known.
+//!
+//! A *lookup* here is the call `OpenStripes`, which asks the data node for their addresses.
 
 use crate::session::{Session, retry::Fault};
 use parking_lot::Mutex;
@@ -25,7 +27,7 @@ pub(crate) struct Stripes {
 
 #[derive(Debug)]
 struct Known {
-    /// Each epoch has another.
+    /// The read key for which the stripes were opened. A new epoch has another key, and needs new stripes.
     key: u64,
     addresses: Vec<FabricAddress>,
     since: Instant,

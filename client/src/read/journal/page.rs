@@ -3,6 +3,9 @@
 //! The holder must sign exactly the expected page (*Nothing unsigned*), and the payload must have the signed length and
 //! CRC (*No wrong value*). For a range, the holder verifies the page and also signs the CRC of the range. A stream
 //! needs no lease, because a page never changes.
+//!
+//! The holder either *stages* the page in memory for a one-sided read (`staged.rs`), or *streams* it over gRPC. If a
+//! staged read fails, the request is repeated as a stream.
 
 use crate::{
     endpoints::buffers::Buffer,

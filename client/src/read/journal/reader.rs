@@ -133,7 +133,8 @@ impl JournalReader {
 
     /// Tries the journals once for a page of an object, or for a `range` of it.
     ///
-    /// Leaves a whole page to memory if a node has it there or is loading it. A range of such a copy could not be verified.
+    /// Does not read a whole page that a node has in memory or is loading, so that the caller reads that copy. A range
+    /// always comes from a journal, because a descriptor has only the checksum of the whole page.
     pub(crate) async fn read_page(
         &self,
         namespace: NamespaceId,
@@ -225,7 +226,8 @@ impl JournalReader {
         }
     }
 
-    /// Puts the holders in the order in which to try them.
+    /// Puts the holders in the order in which to try them. The sorts are stable, so the last one weighs most: holders
+    /// without a recent failure come first, among them the nearest, and `first` breaks the ties.
     fn ranked(&self, mut located: Located, first: Choice) -> Located {
         let (Choice::Numbered(number) | Choice::LeastBusy(number)) = first;
         let holders = located.pages.len();

@@ -2,6 +2,8 @@
 //!
 //! A check takes tens of microseconds, and values that were stored singly have one signature per copy. A lookup therefore
 //! checks only the copy of each value that it expects to read. Any other is checked before it is read.
+//!
+//! A *batch* is a set of attestations that one data node has signed together.
 
 use super::cache::{CopyLocation, Resolved, ValueLocation};
 use crate::session::{Session, view::View};

@@ -116,6 +116,7 @@ impl PathTable {
     pub(super) fn skipped_since(&self, node: NodeId, traffic: Traffic, now: Instant) -> Option<Instant> {
         let broken = self.broken.get(&node);
         let Traffic::Transfer(direction) = traffic else {
+            // Calls do not use the fabric, so they skip only a node that does not reply.
             return broken.filter(|path| path.fault == PathFault::NoReply).map(|path| path.since);
         };
         let slow = self.slow.get(&(node, direction)).filter(|it| now < it.until);
@@ -131,13 +132,15 @@ impl PathTable {
 
     /// The nodes to use only if no other will do: those whose paths are broken, failing or slow.
     pub(super) fn avoided(&self, direction: Direction, now: Instant) -> BTreeSet<NodeId> {
-        let least = if direction == Direction::Read { self.read_avoidance } else { Duration::ZERO };
+        let avoidance_min = if direction == Direction::Read { self.read_avoidance } else { Duration::ZERO };
         let backoffs = self.failing.iter().chain(&self.slow);
-        let avoided = backoffs.filter(|((_, of), it)| *of == direction && (now < it.until || now - it.last < least));
+        let avoided =
+            backoffs.filter(|((_, of), it)| *of == direction && (now < it.until || now - it.last < avoidance_min));
         avoided.map(|((node, _), _)| *node).chain(self.broken.keys().copied()).collect()
     }
 
-    /// The lasting or repeated faults. `None` if there is none, and no path is broken.
+    /// The lasting or repeated faults, for the report to the meta nodes. `None` if time alone cannot change the report.
+    /// An empty map means that a path is broken, but not yet for long enough.
     pub(super) fn faults(&self, now: Instant) -> Option<BTreeMap<NodeId, PathFault>> {
         // A later loop overwrites the fault from an earlier one, because its fault explains the other.
         let mut faults = BTreeMap::new();
@@ -212,10 +215,11 @@ impl PathTable {
         }
     }
 
-    /// Records a passed probe, and returns whether the path was broken until now.
-    /// That explains its failed transfers, so their backoffs end.
+    /// Records a passed probe, and returns whether the path was broken until now. The break explains the node's failed
+    /// transfers, so their backoffs end. A lasting break also explains why it seemed slow.
     ///
-    /// An overloaded link fails a short probe and recovers as soon as it is skipped. With `marks_slow`, it counts as slow.
+    /// A brief break may instead be an overloaded link, which fails a probe and recovers as soon as it is skipped. With
+    /// `marks_slow`, such a path counts as slow for writes.
     pub(super) fn record_working(&mut self, node: NodeId, marks_slow: bool, now: Instant) -> bool {
         self.passed.insert(node, now);
         let Some(BrokenPath { since, .. }) = self.broken.remove(&node) else { return false };
@@ -252,12 +256,14 @@ impl PathTable {
         self.completed.get(&node).is_none_or(|at| now - *at >= limits.pause)
     }
 
-    /// A node stays late for two pauses, in which the others have this client's link for themselves.
+    /// The nodes for which a transfer has recently waited half of the silence limit. A node still counts for two pauses
+    /// after that wait, in which the other nodes have this client's link to themselves.
     fn late_nodes(&self, now: Instant, limits: Limits) -> impl Iterator<Item = NodeId> {
         self.late.iter().filter(move |(_, at)| now - **at < 2 * limits.pause).map(|(node, _)| *node)
     }
 
-    /// Whether another node is late although its path works.
+    /// Whether this client's own link seems congested, because another node than `node` is late although its path
+    /// works.
     pub(super) fn is_congested(&self, node: NodeId, now: Instant, limits: Limits) -> bool {
         let is_recent = |at: Option<&Instant>| at.is_some_and(|at| now - *at < limits.limit);
         let works = |other: NodeId| is_recent(self.completed.get(&other)) || is_recent(self.passed.get(&other));
@@ -268,8 +274,9 @@ impl PathTable {
     /// the cause is this client's own link or the load, and skipping them would not help.
     pub(super) fn is_straggler(&self, node: NodeId, began: Instant, now: Instant, limits: Limits) -> bool {
         let late: BTreeSet<NodeId> = self.late_nodes(now, limits).collect();
-        let prompt = self.completed.iter().filter(|(other, at)| **at >= began && !late.contains(*other)).count();
-        late.contains(&node) && prompt + 1 >= 3 * late.len()
+        let punctual = self.completed.iter().filter(|(other, at)| **at >= began && !late.contains(*other)).count();
+        // At most about a quarter of the active nodes may be late.
+        late.contains(&node) && punctual + 1 >= 3 * late.len()
     }
 }
 

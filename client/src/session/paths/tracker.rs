@@ -51,7 +51,8 @@ impl Paths {
         self.table.lock().read_avoidance = period;
     }
 
-    /// Whether `traffic` to `node` fails at once.
+    /// Whether `traffic` to `node` fails at once. Every client skips writes on a broken path, because other nodes can
+    /// take them. Only a client with a silence limit also skips reads and calls.
     pub(crate) fn skips(&self, node: NodeId, traffic: Traffic) -> bool {
         self.has_skipped.load(Ordering::Acquire)
             && (self.limits().is_some() || traffic == Traffic::Transfer(Direction::Write))
@@ -149,6 +150,7 @@ impl Paths {
         }
     }
 
+    /// Marks the path as slow if `node` is one of a few late nodes, while most have completed transfers since `began`.
     fn skip_if_straggler(&self, node: NodeId, direction: Direction, began: Instant) {
         let is_straggler = |limits| self.table.lock().is_straggler(node, began, Instant::now(), limits);
         if self.limits().is_some_and(is_straggler) && !self.skips(node, Traffic::Transfer(direction)) {
