@@ -106,7 +106,7 @@ async fn a_put_is_whole_or_absent_when_a_holder_is_killed_at_any_system_call() {
         soon("the put ends or the holder dies", async || {
             let has_died = !cluster.ended().unwrap().is_empty();
             if has_died {
-                kills.push((call.clone(), nth));
+                kills.insert((call.clone(), nth));
             }
             (has_died || put.is_finished()).then_some(())
         })
