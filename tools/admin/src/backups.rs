@@ -1,11 +1,14 @@
 //! Saves a backup of a running cluster into one file: first the shards, then the directory (`quarry_meta::backup`
 //! explains the order).
 //!
-//! Each group's state comes from its leader and includes all acknowledged writes; a stale backup uses any node. If a
+//! Each group's state comes from its leader and includes all acknowledged writes; with `stale`, any node will do. If a
 //! transfer fails, its partial data is discarded and another node is tried until the deadline.
 //!
 //! The backup is encrypted if any meta node is. That node supplies the key, so this process needs no master key.
-//! A plain backup names the nodes that are encrypted or may be, because it holds the keys of their values.
+//! A plain backup reveals the keys of all values, so its result lists the nodes that are encrypted or may be, for the
+//! warnings of `raft-admin snapshot save`.
+//!
+//! `Origin` here is the cluster and generation from which a backup comes, not the origin of a namespace.
 
 use crate::{
     CallError, PROBE_TIMEOUT, call,
@@ -115,6 +118,7 @@ pub async fn save(
                 break (Destination::Encrypted, Vec::new());
             }
             Err(failed) => {
+                // The request is repeated only if it has failed transiently on every node.
                 let transient = failed.iter().filter(|(_, error)| error.is_transient()).count();
                 if transient < metas.len() || Instant::now() >= until {
                     break (Destination::Plain, failed.into_iter().map(|(address, _)| address).collect());
@@ -128,10 +132,10 @@ pub async fn save(
     let mut shards = 1;
     let mut group = 1;
     while group <= shards {
-        shards = session.group(metas, group, until, deadline).await?.shards;
+        shards = session.save_group(metas, group, until, deadline).await?.shards;
         group += 1;
     }
-    let origin = session.group(metas, 0, until, deadline).await?;
+    let origin = session.save_group(metas, 0, until, deadline).await?;
     let manifest = session.writer.finish(origin)?;
     let mut encrypted = Vec::new();
     if destination == Destination::Plain {
@@ -200,7 +204,9 @@ enum FetchError {
 }
 
 impl BackupSession<'_> {
-    async fn group(
+    /// Saves `group` from the first node that sends it, and retries until `until`. `after` is the timeout that the
+    /// error names.
+    async fn save_group(
         &mut self,
         metas: &[String],
         group: u32,
@@ -212,7 +218,7 @@ impl BackupSession<'_> {
             let mut order: Vec<usize> = (0..metas.len()).map(|offset| (self.first + offset) % metas.len()).collect();
             order.sort_by_key(|index| self.silent.contains(&metas[*index]));
             for index in order {
-                match self.from(&metas[index], group).await {
+                match self.save_from(&metas[index], group).await {
                     Ok(origin) => {
                         self.first = index;
                         return Ok(origin);
@@ -229,7 +235,8 @@ impl BackupSession<'_> {
         }
     }
 
-    async fn from(&mut self, address: &str, group: u32) -> Result<Origin, FetchError> {
+    /// Streams the state of `group` from one node into the backup, and verifies it.
+    async fn save_from(&mut self, address: &str, group: u32) -> Result<Origin, FetchError> {
         let request = v1::SaveGroupRequest { group, stale: self.stale, destination: self.destination.into() };
         let limit = if self.silent.contains(address) { PROBE_TIMEOUT } else { PART_DEADLINE };
         let parts = with_channel(self.trust, Expect::META, address, limit, |channel| async {
@@ -274,6 +281,7 @@ impl BackupSession<'_> {
         });
         let mut part = first;
         let mut bytes = 0;
+        // Only the last part has a digest.
         while part.digest.is_empty() {
             if crc32c::crc32c(&part.chunk) != part.crc {
                 return Err(transient(format!("checksum mismatch at offset {bytes}")));

@@ -1,4 +1,5 @@
-//! Bootstraps a cluster from its plan.
+//! Forms a new cluster from its plan, which names its ID, root key and first meta nodes. `raft-admin bootstrap` and
+//! local clusters call this once the nodes have been started.
 
 use crate::{
     CallError, call,

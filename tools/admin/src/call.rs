@@ -1,4 +1,5 @@
-//! One call to one process, and how it can fail.
+//! Sends one gRPC call to one node on a new connection, and classifies its failure. The other modules of this crate
+//! build on it, and the tools use its checks to judge the answers of several nodes.
 
 use quarry_cluster::{AttemptError, AttemptFailure};
 use quarry_proto::{

@@ -1,4 +1,5 @@
-//! Admin calls about durable values and drains. Each goes to the leader of one group and is idempotent.
+//! Makes the calls of `raft-admin node` and `raft-admin orphan` about durable values and drains. All are idempotent,
+//! and all but the read of a page go to the leader of one group.
 
 use crate::{
     CallError,
@@ -54,7 +55,8 @@ impl Durability {
         }
     }
 
-    /// Has `shard` go on moving values off the disk tier of `node`. Returns `None` before state version 11.
+    /// Has `shard` go on moving values off the disk tier of `node`. Returns `None` if the cluster's state version is
+    /// below 11, which introduced these moves.
     ///
     /// # Errors
     /// [`CallError`].
@@ -63,7 +65,8 @@ impl Durability {
         Ok(self.call(shard, call).await?.disk_move)
     }
 
-    /// Admits a data node that waits for its disk, or reports how far that has got.
+    /// Gives up the lost journal of a data node, or reports how far that has got. Such a node has started on an empty
+    /// folder, and the directory does not admit it until then.
     ///
     /// # Errors
     /// [`CallError`], which is transient while no such node waits.

@@ -1,17 +1,21 @@
 //! Interprets the parts of status replies that describe durable values and journals.
+//!
+//! The health check, `raft-admin` and `quarry top` use it. A data node is *recovering* until it has finished its
+//! inventory. A *rollback* means that the meta nodes run on older copies of their folders, which witnesses reveal.
 
 use quarry_proto::v1::{self, durable_status::Repair, journal_status::State};
 use quarry_tools_common::{machine::size, output::plural};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A put is acknowledged before its last copy joins. Each open grant excuses this many under-replicated values, so
-/// that writes do not make the health flap.
+/// A put can be acknowledged before its last copy is recorded, so a new value is briefly under-replicated. The check
+/// tolerates this many such values per open grant, so that writes do not make the health flap.
 const JOINING_PER_GRANT: u64 = 256;
 /// A journal with less room than this is nearly full. The alert `QuarryJournalNearlyFull` uses the same share.
 const ROOM_PERCENT_MIN: u64 = 10;
 
-/// One shard's durable values, as its most advanced replica reports them, or one that has lost history.
+/// One shard's durable values, as its most advanced replica reports them. A replica with witnesses takes precedence, so
+/// that a rollback is never hidden.
 #[derive(Clone, Copy, Debug)]
 pub struct DurableShard<'a> {
     /// The counts.
@@ -78,7 +82,7 @@ pub fn problems(shards: &[DurableShard<'_>], nodes: &[v1::DataNodeStatus]) -> Ve
     rollback.iter().cloned().chain(nodes.iter().filter_map(missing_disk)).chain(values).chain(failed).collect()
 }
 
-/// Describes a data node that waits for its disk.
+/// Describes a data node that has started on an empty folder, although the shards list pages in its journal.
 #[must_use]
 pub fn missing_disk(status: &v1::DataNodeStatus) -> Option<String> {
     let v1::DataNodeStatus { node, address, .. } = status;

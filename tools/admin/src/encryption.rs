@@ -29,7 +29,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// The meta nodes, and the data nodes that are not decommissioned. The arguments are those of
+    /// The meta nodes, and the data nodes that are not decommissioned. The arguments are the result of
     /// [`status_of_present`](super::status_of_present).
     #[must_use]
     pub fn all(addresses: &[String], answers: &[Result<v1::StatusReply, CallError>]) -> Vec<Self> {
@@ -213,7 +213,7 @@ impl Report {
     }
 }
 
-/// The refusal of a node that could not rotate a key. It names the kind of key, and has found the cause.
+/// Returns the refusal of a node that could not rotate a key. Its `field` is the kind of key, and `found` the cause.
 fn failed_rotation(error: &CallError) -> Option<&v1::Malformed> {
     let CallError::Refused { refusal, .. } = error else { return None };
     let Refusal::Malformed(it) = &**refusal else { return None };
@@ -226,7 +226,7 @@ fn bytes(reply: &v1::EncryptionStatusReply) -> [u64; 3] {
     [newest_first.next().unwrap_or(0), newest_first.sum(), reply.plain_bytes]
 }
 
-/// As the nodes' logs and errors name it.
+/// Formats a data key's ID as the nodes' logs and errors do.
 fn key_name(key: &v1::DataKeyUsage) -> String {
     format!("{:08x}", key.id)
 }

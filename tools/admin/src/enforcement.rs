@@ -1,7 +1,8 @@
-//! Finds the nodes that do not refuse revoked credentials.
+//! Finds the nodes that still accept revoked TLS credentials, for `raft-admin revocation apply` and the health check.
 //!
-//! Each node reports the serials that it refuses. A list's number would prove less, because a restored cluster can use
-//! a number again.
+//! An administrator revokes credentials by publishing a *revocation list* of serials, and each node enforces the newest
+//! list that it has received. The lists are numbered, but a restored cluster can use a number again for other contents.
+//! This module therefore compares the serials that each node reports as refused, and not the numbers.
 
 use crate::{CallError, check_permitted, encryption::Node, node_status, require_reply, status_of_present};
 use futures::future::join_all;
@@ -22,20 +23,22 @@ pub enum Gap {
     TlsIsOff,
     /// The node's build cannot refuse revoked credentials.
     OlderRelease,
-    /// The node's own credentials are revoked, so it learns of no further revocation.
+    /// The node's own credentials are revoked. The other nodes refuse it, so it receives no further list.
     IsRevoked,
     /// The node still accepts the credentials with these serials.
     Accepts(Vec<u64>),
 }
 
 impl Gap {
-    /// Judges a node's `status` against the serials of `revoked` credentials.
+    /// Returns why a node does not refuse all `revoked` serials, or `None` if it does. A node without TLS has no
+    /// `status`.
     #[must_use]
     pub fn of(status: Option<&v1::CredentialsStatus>, revoked: &BTreeSet<u64>) -> Option<Self> {
         if revoked.is_empty() {
             return None;
         }
         let Some(status) = status else { return Some(Self::TlsIsOff) };
+        // `status.revoked` has the serials that the node refuses, and `status.serials` those of its own credentials.
         let Some(refused) = &status.revoked else { return Some(Self::OlderRelease) };
         if status.serials.iter().any(|serial| revoked.contains(serial)) {
             return Some(Self::IsRevoked);
@@ -80,22 +83,24 @@ impl Report {
     ///
     /// # Errors
     /// No meta node answers, so the nodes are unknown.
-    pub async fn of_all(trust: &Trust, named: &[String], deadline: Duration) -> Result<Vec<Self>, Failure> {
-        let (metas, answers) = status_of_present(trust, named, deadline).await;
+    pub async fn of_all(trust: &Trust, configured_metas: &[String], deadline: Duration) -> Result<Vec<Self>, Failure> {
+        let (metas, answers) = status_of_present(trust, configured_metas, deadline).await;
         check_permitted(&answers)?;
         require_reply(&answers)?;
         let ask = async |node: Node| {
+            // The meta nodes have just sent their status, so only a data node needs another call.
             let answer = match metas.iter().zip(&answers).find(|(address, _)| **address == node.address) {
                 Some((_, answer)) if matches!(node.member, Member::Meta(_)) => {
                     answer.clone().map(|reply| (reply.node, reply.credentials))
                 }
                 _ => node_status(trust, &node.address, deadline).await.map(|reply| (reply.node, reply.credentials)),
             };
-            let answer = answer.and_then(|(found, status)| {
-                if found == node.member.node().0 {
+            // If another node answers at this address, its status says nothing about the node that was asked for.
+            let answer = answer.and_then(|(replier, status)| {
+                if replier == node.member.node().0 {
                     return Ok(status);
                 }
-                let why = format!("node {found} has its address");
+                let why = format!("node {replier} has its address");
                 Err(CallError::Unreachable { address: node.address.clone(), why })
             });
             Self { node, answer }
@@ -103,13 +108,16 @@ impl Report {
         Ok(join_all(Node::all(&metas, &answers).into_iter().map(ask)).await)
     }
 
-    /// Whether one of `serials` revokes the node's number, or the credentials that it uses.
+    /// Whether revoking `serials` would lock this node out of the cluster.
+    ///
+    /// A serial revokes either one certificate, or all credentials that carry a node's number.
     #[must_use]
     pub fn is_cut_off_by(&self, cluster: ClusterUuid, serials: &BTreeSet<u64>) -> bool {
-        // Both roles of a node give the same serial.
-        let number = Identity::node(cluster, Role::Meta, self.node.member.node()).map(|it| serial_of_name(&it).0);
+        // The serial of a node's number does not depend on the role, so `Role::Meta` serves for data nodes too.
+        let serial_of_number =
+            Identity::node(cluster, Role::Meta, self.node.member.node()).map(|it| serial_of_name(&it).0);
         let in_use = self.answer.iter().flatten().flat_map(|status| status.serials.iter().copied());
-        in_use.chain(number).any(|serial| serials.contains(&serial))
+        in_use.chain(serial_of_number).any(|serial| serials.contains(&serial))
     }
 
     /// Why the node is not known to refuse all `revoked` credentials.
@@ -121,7 +129,8 @@ impl Report {
         }
     }
 
-    /// Whether the node may come to refuse them without an operator.
+    /// Whether waiting may solve the node's problem: it only lacks the newest list, or the call to it failed
+    /// transiently.
     #[must_use]
     pub fn is_pending(&self, revoked: &BTreeSet<u64>) -> bool {
         match &self.answer {

@@ -28,7 +28,8 @@ pub fn print_warning(warning: &str, format: Format) {
     }
 }
 
-/// The groups for which `replies` lack a leader, or a majority in its term. A deposed leader may not know of its end.
+/// The groups for which `replies` show no leader with a majority of voters in its term. A node's own claim is not
+/// enough, because a deposed leader may still report that it leads.
 #[must_use]
 pub fn unconfirmed_groups(replies: &[&v1::StatusReply]) -> Vec<u32> {
     let groups: BTreeSet<u32> = replies.iter().flat_map(|reply| &reply.groups).map(|it| it.group).collect();

@@ -21,8 +21,9 @@ struct LeaderCall<'a> {
     refusal: Option<CallError>,
 }
 
-/// Stands for the reply of a node whose release lacks a call. It gives that reply even as a follower, so the search goes
-/// on. If no leader replies, the call ends with this refusal.
+/// The refusal that replaces the error of a node whose release does not know a call. Such a node may be only a
+/// follower, so the refusal is transient and the search for the leader goes on. If no leader replies, the call ends
+/// with this refusal.
 pub(crate) fn lacks_call() -> Refusal {
     Refusal::NotReady(v1::NotReady { why: "its release lacks this call".to_owned(), retry_after_ms: 0 })
 }

@@ -1,4 +1,5 @@
-//! Measures a group's commit latency with no-op entries.
+//! Measures a group's commit latency for `raft-admin check perf`. Each `Stamp` call commits a log entry that changes
+//! only the log time.
 
 use crate::{CallError, with_channel};
 use quarry_proto::{

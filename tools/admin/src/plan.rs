@@ -1,4 +1,5 @@
-//! The bootstrap plan and its file format.
+//! The bootstrap plan, which describes a new cluster, and its file format. `quarry cluster files` and `quarry up` write
+//! it. `raft-admin` reads it for a bootstrap or a restore.
 
 use quarry_crashsafe as crashsafe;
 use quarry_wire::{

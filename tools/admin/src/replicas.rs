@@ -1,4 +1,7 @@
 //! Compares the replicas of Raft groups by the hashes of their states at one log index.
+//!
+//! `raft-admin hash` and the health check use it. The replicas of a busy group are rarely at the same index, so a later
+//! round asks them all for an index slightly in the future.
 
 use crate::{CallError, DIRECTORY, PROBE_TIMEOUT, state_hash};
 use quarry_proto::v1;
@@ -117,6 +120,7 @@ pub(super) async fn sample(
         return BTreeMap::new();
     }
     let mut verdicts: BTreeMap<_, _> = replies[0].groups.iter().map(|it| (it.group, None)).collect();
+    // These are the groups still to compare, each with the highest index seen. Index 0 asks for the current state.
     let mut pending: BTreeMap<u32, u64> = affordable(&replies).into_iter().map(|group| (group, 0)).collect();
     for lead in SAMPLE_LEADS {
         let left = until.saturating_duration_since(Instant::now());
@@ -142,6 +146,7 @@ pub(super) async fn sample(
                 Verdict::Apart { furthest } => {
                     pending.insert(group, furthest);
                 }
+                // A replica that has not answered may still differ.
                 Verdict::Same { .. } if seen.len() < addresses.len() => {}
                 verdict => {
                     verdicts.insert(group, Some(verdict));
@@ -160,11 +165,14 @@ fn affordable(replies: &[&v1::StatusReply]) -> Vec<u32> {
         *most = row.keys.max(*most);
     }
     let mut budget = SAMPLE_KEYS_MAX;
-    let fits = |(group, keys): (u32, u64)| {
-        budget = budget.checked_sub(keys)?;
-        Some(group)
-    };
-    keys.into_iter().filter_map(fits).collect()
+    let mut groups = Vec::new();
+    for (group, count) in keys {
+        if count <= budget {
+            budget -= count;
+            groups.push(group);
+        }
+    }
+    groups
 }
 
 #[cfg(test)]

@@ -2,6 +2,10 @@
 //!
 //! There is one list, which only grows: the cluster refuses a list that lacks a serial of the one that it holds.
 //! The file is signed but not secret.
+//!
+//! `quarry keys revoke` writes each edition of the list under a higher number, and `raft-admin revocation apply`
+//! publishes it. A serial names either the certificate of a signing key, which the directory knows, or TLS credentials,
+//! which have a range of serials of their own.
 
 use crate::{CallError, members::call_directory_leader};
 use quarry_keys::identity::Root;

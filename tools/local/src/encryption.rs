@@ -22,7 +22,8 @@ impl LocalCluster {
         self.dir().join(MASTER_KEY)
     }
 
-    /// A member that has a setting keeps it, so that a new key never takes the place of a missing one.
+    /// Configures one node with the cluster's master key, which is created if necessary. A node that is already
+    /// encrypted is left alone, so that a new key never takes the place of a missing one.
     pub(super) fn encrypt_member(&self, member: Member) -> Result<(), LocalError> {
         let config = self.member_dir(member).join("config.toml");
         if is_encrypted(&config).map_err(|error| LocalError::Layout { path: config, why: error.to_string() })? {

@@ -1,4 +1,5 @@
-//! Creates and reopens the folder of a local cluster.
+//! Creates and reopens the folder of a local cluster, for `LocalCluster`. The folder has the cluster's keys and files,
+//! and a subfolder for each *member*, which is a meta node or data node. The crate's documentation lists the files.
 
 use crate::{
     error::LocalError,
@@ -37,7 +38,7 @@ use toml::Spanned;
 const LAYOUT_VERSION: u32 = 1;
 /// Path of the cluster file from a member's folder. It is relative so that the cluster can be moved.
 const CLUSTER_OF_MEMBER: &str = "../cluster.toml";
-/// Marker file that exists while a cluster is being created.
+/// The file that exists while a cluster is being created, and so reveals an interrupted creation.
 const UNFINISHED: &str = "unfinished";
 /// The name of the credentials of a local cluster's clients, beside its cluster file.
 const CLIENT_CREDENTIALS: &str = "client.pem";
@@ -84,7 +85,7 @@ fn clear(dir: &Path) -> io::Result<()> {
         }
         if item.file_type()?.is_dir() { fs::remove_dir_all(item.path())? } else { fs::remove_file(item.path())? }
     }
-    // Remove the marker last, so that an interrupted cleanup is retried.
+    // Remove this file last, so that an interrupted cleanup is retried.
     fs::remove_file(dir.join(UNFINISHED))
 }
 
@@ -94,7 +95,7 @@ fn is_made_by_creation(name: &str) -> bool {
     let is_file =
         |file: &&str| name.strip_prefix(*file).is_some_and(|rest| rest.is_empty() || rest.starts_with(".new-"));
     let number = name.strip_prefix("meta-").or_else(|| name.strip_prefix("data-"));
-    // A new cluster has at most 9 meta nodes and 64 data nodes, so a year is no member's number.
+    // A new cluster has at most 9 meta nodes and 64 data nodes, so a folder such as `data-2024` is the user's.
     files.iter().any(is_file) || number.is_some_and(|it| it.parse::<u64>().is_ok_and(|it| it < 1_000))
 }
 
@@ -175,7 +176,7 @@ impl Layout {
         let cluster = if spec.plaintext { cluster.without_tls() } else { cluster.with_credentials(CLIENT_CREDENTIALS) };
         let path = layout.cluster_file();
         crashsafe::replace(&path, crashsafe::PUBLIC, cluster.to_toml()).map_err(io(&path))?;
-        layout.renew()?;
+        layout.renew_credentials()?;
         // Write `local.toml` last: it marks the folder as complete.
         layout.write()?;
         Ok(layout)
@@ -197,13 +198,13 @@ impl Layout {
         let config = self.config(member, address, spec);
         crashsafe::replace(&path, crashsafe::PUBLIC, config).map_err(|source| LocalError::Io { path, source })?;
         self.members.push((member, address));
-        self.renew()?;
+        self.renew_credentials()?;
         self.write()?;
         Ok(member)
     }
 
     /// Reissues all TLS credentials, unless TLS is off. Also upgrades a folder that predates TLS support.
-    pub(super) fn renew(&self) -> Result<(), LocalError> {
+    pub(super) fn renew_credentials(&self) -> Result<(), LocalError> {
         let file = self.cluster_file();
         let cluster = Cluster::from_file(&file)?;
         if cluster.tls == Tls::Off {

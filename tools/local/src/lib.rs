@@ -1,7 +1,10 @@
 //! A cluster of real processes on this host, in one folder.
 //!
 //! Generates keys and configurations, reserves ports, bootstraps, and starts and stops the processes. Used by `quarry
-//! up`, `quarry demo` and the tests. Dropping the cluster kills its processes, unless they were left running.
+//! up`, `quarry demo` and the tests. Dropping the cluster kills its processes, except after `leave_running`.
+//!
+//! A *member* is one meta node or data node of the cluster. This file creates and reopens a [`LocalCluster`].
+//! `lifecycle` starts and stops its members, `readiness` waits for them, and `layout` writes these files:
 //!
 //! ```text
 //! DIR/local.toml            members and their addresses
@@ -91,7 +94,7 @@ pub struct LocalCluster {
     trust: Trust,
     spec: LocalSpec,
     running: BTreeMap<Member, Process>,
-    /// Data nodes that exited because the cluster has forgotten them.
+    /// The data nodes that have exited because `raft-admin node forget` retired their numbers. That is no failure.
     forgotten: BTreeSet<Member>,
     /// Keeps the ports reserved, even while their processes are down.
     _ports: Vec<Port>,
@@ -115,8 +118,10 @@ impl LocalCluster {
         Ok(Self { layout, trust, spec, running: BTreeMap::new(), forgotten: BTreeSet::new(), _ports: ports })
     }
 
-    /// Reopens the cluster in `dir` on the same addresses and reissues its TLS credentials. Starts no process. Only the
-    /// binary, the environment and `detached` come from `spec`; the folder provides the rest.
+    /// Reopens the cluster in `dir` on the same addresses and reissues its TLS credentials. Starts no process.
+    ///
+    /// The members keep their configuration files. For them, `spec` supplies only the binary, the environment, and
+    /// whether they outlive this process.
     ///
     /// # Errors
     /// [`LocalError`], for example if it is running.
@@ -125,16 +130,19 @@ impl LocalCluster {
         let layout = Layout::open(dir)?;
         // Meta nodes added later need the same shard count.
         spec.raft.shards = layout.plan()?.shards;
+        // This fails if the cluster is running, because its ports are taken.
         let ports = layout.members().map(|(_, address)| Port::reserve_exactly(address.port()));
         let ports = ports.collect::<Result<_, _>>().map_err(LocalError::Ports)?;
+        // The folder may have been moved or copied, or come from an older build.
         layout.repair_cluster_paths()?;
         layout.make_origin_folder()?;
-        layout.renew()?;
+        layout.renew_credentials()?;
         let trust = layout.trust()?;
         Ok(Self { layout, trust, spec, running: BTreeMap::new(), forgotten: BTreeSet::new(), _ports: ports })
     }
 
-    /// Sets a key such as `journal.size` in a member's configuration file, for its next start. Drops comments.
+    /// Sets a key such as `journal.size` in a member's configuration file, for its next start. The rewritten file loses
+    /// its comments.
     ///
     /// # Errors
     /// [`LocalError`] if the file cannot be rewritten. The member validates the setting when it starts.
@@ -232,8 +240,8 @@ impl LocalCluster {
         &self.forgotten
     }
 
-    /// Drops the process, which kills and reaps it.
-    fn forget(&mut self, member: Member) {
+    /// Stops tracking a member's process, and removes its pid file. Dropping the `Process` kills and reaps it.
+    fn reap(&mut self, member: Member) {
         if let Some(process) = self.running.remove(&member) {
             remove_pid(&self.layout.member_dir(member), process.pid());
         }
@@ -262,12 +270,13 @@ fn remove_pid(folder: &Path, pid: Pid) {
     }
 }
 
-fn left(until: tokio::time::Instant) -> Duration {
+fn time_left(until: tokio::time::Instant) -> Duration {
     until.saturating_duration_since(tokio::time::Instant::now())
 }
 
-async fn pause(until: tokio::time::Instant, missing: &str) -> Result<(), LocalError> {
-    if left(until).is_zero() {
+/// Sleeps between two polls. Once `until` has passed, it fails instead, and names the `missing` condition.
+async fn wait_for_next_poll(until: tokio::time::Instant, missing: &str) -> Result<(), LocalError> {
+    if time_left(until).is_zero() {
         return Err(LocalError::Deadline { missing: missing.to_owned() });
     }
     tokio::time::sleep(POLL).await;

@@ -1,7 +1,8 @@
 //! Starts, pauses, kills and stops the members of a local cluster.
 
 use crate::{
-    LocalCluster, POLL, SHUTDOWN_TIMEOUT, environment, error::LocalError, left, pause, ports::Port, process::Process,
+    LocalCluster, POLL, SHUTDOWN_TIMEOUT, environment, error::LocalError, ports::Port, process::Process, time_left,
+    wait_for_next_poll,
 };
 use quarry_admin as admin;
 use quarry_tools_common::member::Member;
@@ -29,7 +30,7 @@ impl LocalCluster {
         }
         let plan = self.layout.plan()?;
         let trust = self.trust.clone();
-        let mut bootstrap = std::pin::pin!(admin::bootstrap(&plan, &trust, left(until)));
+        let mut bootstrap = std::pin::pin!(admin::bootstrap(&plan, &trust, time_left(until)));
         loop {
             self.all_alive()?;
             tokio::select! {
@@ -43,7 +44,7 @@ impl LocalCluster {
                 () = tokio::time::sleep(POLL) => {}
             }
         }
-        self.wait_ready(left(until)).await?;
+        self.wait_ready(time_left(until)).await?;
         for member in started.into_iter().filter(|member| matches!(member, Member::Data(_))) {
             self.wait_registered(member, until).await?;
         }
@@ -80,7 +81,7 @@ impl LocalCluster {
         let Some(status) = process.wait(SHUTDOWN_TIMEOUT).await.map_err(io)? else {
             return Err(LocalError::Deadline { missing: format!("{member} did not end after {signal:?}") });
         };
-        self.forget(member);
+        self.reap(member);
         Ok(Some(status))
     }
 
@@ -93,7 +94,7 @@ impl LocalCluster {
         let until = tokio::time::Instant::now() + SHUTDOWN_TIMEOUT;
         let process = self.running.get(&member).ok_or(LocalError::NotRunning { member })?;
         while !process.is_stopped().map_err(|source| LocalError::Process { member, source })? {
-            pause(until, &format!("{member} did not stop")).await?;
+            wait_for_next_poll(until, &format!("{member} did not stop")).await?;
         }
         Ok(())
     }
@@ -124,10 +125,10 @@ impl LocalCluster {
     /// [`LocalError::Killed`] lists the killed processes. All processes have exited in that case too.
     pub async fn stop(&mut self) -> Result<(), LocalError> {
         let mut killed = Vec::new();
-        for data in [true, false] {
-            let these: Vec<Member> =
-                self.running.keys().copied().filter(|member| matches!(member, Member::Data(_)) == data).collect();
-            for member in &these {
+        let (data_nodes, metas): (Vec<Member>, Vec<Member>) =
+            self.running.keys().copied().partition(|member| matches!(member, Member::Data(_)));
+        for members in [data_nodes, metas] {
+            for member in &members {
                 if let Some(process) = self.running.get(member) {
                     // A paused process would not see SIGTERM.
                     for signal in [Signal::TERM, Signal::CONT] {
@@ -135,14 +136,14 @@ impl LocalCluster {
                     }
                 }
             }
-            for member in these {
+            for member in members {
                 let Some(process) = self.running.get_mut(&member) else { continue };
                 let ended =
                     process.wait(SHUTDOWN_TIMEOUT).await.map_err(|source| LocalError::Process { member, source })?;
                 if ended.is_none() {
                     killed.push(member);
                 }
-                self.forget(member);
+                self.reap(member);
             }
         }
         if killed.is_empty() { Ok(()) } else { Err(LocalError::Killed { members: killed }) }
@@ -166,7 +167,7 @@ impl LocalCluster {
         command.envs(self.spec.environment.iter().map(|(name, value)| (name, value)));
         let names = std::env::vars_os().map(|(name, _)| name);
         for name in names.chain(self.spec.environment.iter().map(|(name, _)| name.into())) {
-            if environment::is_foreign(member, &name) {
+            if environment::is_for_other_role(member, &name) {
                 command.env_remove(name);
             }
         }

@@ -1,6 +1,6 @@
 //! Waits for a local cluster, and reads the status of its members.
 
-use crate::{LocalCluster, QUOTED_LINES, Report, STATUS_TIMEOUT, error::LocalError, pause};
+use crate::{LocalCluster, QUOTED_LINES, Report, STATUS_TIMEOUT, error::LocalError, wait_for_next_poll};
 use quarry_admin as admin;
 use quarry_proto::v1;
 use quarry_tools_common::{exit::Code, member::Member, traffic::Traffic};
@@ -35,7 +35,7 @@ impl LocalCluster {
             if own.is_ok_and(|own| !own.is_empty() && own.iter().all(|region| known.contains(region))) {
                 return Ok(());
             }
-            pause(until, &format!("{member} has not registered its current regions yet")).await?;
+            wait_for_next_poll(until, &format!("{member} has not registered its current regions yet")).await?;
         }
     }
 
@@ -50,7 +50,7 @@ impl LocalCluster {
             self.all_alive()?;
             let replies = self.metas_status().await;
             let Some(missing) = self.missing(&replies) else { return Ok(()) };
-            pause(until, &missing).await?;
+            wait_for_next_poll(until, &missing).await?;
         }
     }
 
@@ -65,7 +65,7 @@ impl LocalCluster {
             let Some(node) = replies.iter().flat_map(|it| &it.durable).find_map(|it| it.recovering.first()) else {
                 return Ok(());
             };
-            pause(until, &format!("{} has not reported its journal yet", Member::Data(*node))).await?;
+            wait_for_next_poll(until, &format!("{} has not reported its journal yet", Member::Data(*node))).await?;
         }
     }
 
@@ -129,7 +129,7 @@ impl LocalCluster {
             if let Some(node) = admin::leader_of(&replies, group) {
                 return Ok(Member::Meta(node.0));
             }
-            pause(until, &format!("group {group} has no leader")).await?;
+            wait_for_next_poll(until, &format!("group {group} has no leader")).await?;
         }
     }
 
@@ -197,12 +197,13 @@ impl LocalCluster {
             ended.extend(status.map(|status| (*member, status)));
         }
         for (member, _) in &ended {
-            self.forget(*member);
+            self.reap(*member);
         }
         Ok(ended)
     }
 
-    /// Fails if a process has exited unexpectedly. A forgotten data node is expected to exit.
+    /// Fails if a process has exited unexpectedly. A data node whose number is retired is expected to exit, with the
+    /// code `Conflict`.
     pub(super) fn all_alive(&mut self) -> Result<(), LocalError> {
         let log_starts: BTreeMap<_, _> = self.running.iter().map(|(member, it)| (*member, it.log_start())).collect();
         for (member, status) in self.ended()? {

@@ -66,7 +66,8 @@ async fn fetch_replies(
     named: &[String],
     timeout: Duration,
 ) -> Result<(Vec<String>, Vec<v1::StatusReply>), Failure> {
-    // The short timeout keeps one hung meta node from delaying the command.
+    // The short timeout keeps one hung meta node from delaying the command. The full one applies only if no majority
+    // has answered.
     let (mut metas, mut answers) = admin::status_of_present(trust, named, admin::PROBE_TIMEOUT.min(timeout)).await;
     if answers.iter().flatten().count() * 2 <= answers.len() {
         (metas, answers) = admin::status_of_present(trust, named, timeout).await;

@@ -193,6 +193,7 @@ fn check_successor(statuses: &[(String, v1::StatusReply)], group: u32, to: u64) 
         return Err(Failure::new(Code::NotFound, what));
     }
     let replies: Vec<_> = statuses.iter().map(|(_, reply)| reply).collect();
+    // A node whose folder no roster has marked does not vote, so it cannot lead.
     let outsider = replies.iter().find(|reply| reply.node == to && !reply.unmarked_folder.is_empty());
     if let Some(advice) = outsider.and_then(|reply| admin::outsider_advice(reply, &replies)) {
         return Err(Failure::new(Code::Unavailable, advice));

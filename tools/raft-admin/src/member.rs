@@ -1,4 +1,7 @@
 //! `raft-admin member`: adds, promotes, removes and replaces meta nodes.
+//!
+//! The directory's leader accepts one change at a time, gives it a number, and has it applied to every Raft group. The
+//! command only starts the change and polls its progress, so it can be interrupted and repeated.
 
 use crate::{
     ClusterArgs,
@@ -268,7 +271,8 @@ async fn wait_for_change(
 struct Sightings(BTreeMap<u64, u64>);
 
 impl Sightings {
-    /// Whether the node has shown `change` in progress and no longer does. A restarted node must first catch up.
+    /// Records `reply`, and returns whether its node has shown `change` in progress and no longer does. A restarted
+    /// node may not have applied the change again yet, so it counts only once it has reached its earlier index.
     fn has_vanished(&mut self, change: Option<v1::Ordinal>, reply: &v1::StatusReply) -> bool {
         let Some((_, directory)) = newest_view(&[reply], admin::DIRECTORY) else { return false };
         if reply.change_under_way.as_ref().is_some_and(|it| it.number == change) {

@@ -1,4 +1,5 @@
-//! Renders the status replies of the meta nodes as JSON or tables.
+//! Renders the status replies of the meta nodes as JSON or tables, for `raft-admin status`. The protocol's
+//! `resting_bytes` are quarantined memory.
 
 use comfy_table::Table;
 use quarry_admin as admin;
@@ -100,7 +101,8 @@ fn of_space(it: &v1::SpaceStatus) -> Value {
     })
 }
 
-/// Accounts for each region's bytes. By *Nothing leaks*, bytes are in transit only while a message is in flight.
+/// Accounts for each region's bytes. Those that are neither free in the directory nor held by a shard are *in transit*
+/// between the two, which lasts only while a message is in flight.
 fn memory(reply: &v1::StatusReply) -> Value {
     let (whole, shares): (Vec<&v1::SpaceStatus>, Vec<&v1::SpaceStatus>) =
         reply.space.iter().partition(|it| it.shard == admin::DIRECTORY);

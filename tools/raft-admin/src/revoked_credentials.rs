@@ -1,7 +1,8 @@
 //! The part of `raft-admin revocation apply` that concerns TLS credentials.
 //!
-//! Before the list is published, it checks that the list locks out neither the caller nor a member. Afterwards it waits
-//! until every node refuses the credentials, and then rotates the read keys, which work without a connection.
+//! Before the revocation list is published, it checks that the list locks out neither the caller nor a node. Afterwards
+//! it waits until every node refuses the credentials. It then rotates the read keys, because a revoked client could go
+//! on reading with those that it knows.
 
 use futures::future::join_all;
 use quarry_admin::{enforcement::Report, regions};

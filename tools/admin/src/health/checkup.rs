@@ -122,7 +122,8 @@ impl Checkup {
         }
     }
 
-    /// Every node must refuse what any node refuses. After a restore, only the data nodes may remember a revocation.
+    /// Reports each node that accepts credentials which another node refuses. The meta nodes' list is not enough for
+    /// this, because after a restore only the data nodes may remember a revocation.
     fn revocations(&mut self, metas: &[(&String, &v1::StatusReply)], data_nodes: &[DataReply]) {
         let metas = metas.iter().map(|(_, it)| (format!("meta node {}", it.node), it.credentials.as_ref()));
         let data_nodes = data_nodes.iter().filter_map(|(_, reply)| reply.as_ref().ok());
@@ -137,6 +138,8 @@ impl Checkup {
         }
     }
 
+    /// Judges each data node's own reply, and whether enough nodes can be called to store values. `neediest` is the
+    /// namespace whose puts need the most copies, and its `least` is that number.
     fn data_nodes(&mut self, now_ms: u64, names: &Names, replies: &[DataReply], neediest: Option<&v1::Namespace>) {
         let mut in_use = 0;
         let mut untrusted = 0;

@@ -5,10 +5,11 @@
 use quarry_proto::v1::{self, disk_status::State};
 use quarry_tools_common::{machine::size, output::plural};
 
-/// Names the namespaces that a node's disk excludes, but that are not among the `known` ones.
-pub(super) fn unknown_names(node: &v1::NodeStatusReply, known: &[v1::Namespace]) -> Option<String> {
+/// Describes the names in `cache.memory_only` that match no `existing` namespace. That setting keeps namespaces out of
+/// the disk tier.
+pub(super) fn unknown_names(node: &v1::NodeStatusReply, existing: &[v1::Namespace]) -> Option<String> {
     let names = node.disk.as_ref()?.memory_only.iter();
-    let unknown = Vec::from_iter(names.filter(|name| known.iter().all(|it| it.name != **name)));
+    let unknown = Vec::from_iter(names.filter(|name| existing.iter().all(|it| it.name != **name)));
     if unknown.is_empty() {
         return None;
     }

@@ -1,4 +1,9 @@
-//! Judges a cluster's health from the status of its meta nodes.
+//! Judges a cluster's health from the status of its meta nodes, as the first step of the health check. No I/O.
+//!
+//! It checks the meta nodes, then the Raft groups, and then the data nodes as the directory's leader sees them. A data
+//! node is *in use* if it is alive and serving. It is *late* if it has missed several heartbeats, and *overdue* if it
+//! is past the liveness timeout but not yet declared dead. `neediest` is the namespace whose puts need the most copies,
+//! and its `least` is that number.
 
 use super::outsiders::outsider_advice;
 use crate::{
@@ -90,7 +95,8 @@ impl Health {
             voter_counts.push(voters);
         }
         for (leader, node) in cut_links {
-            // A node whose disk hangs does not answer either.
+            // An impairment, such as a hanging disk, also keeps a node from answering its leader. It is reported above,
+            // so the network is not blamed.
             if replies.iter().any(|reply| reply.node == node.0 && !reply.impairments.is_empty()) {
                 continue;
             }

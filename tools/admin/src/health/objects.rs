@@ -1,4 +1,7 @@
 //! Fetches and interprets the counts of objects: their states, the upload backlog and the tombstones.
+//!
+//! The health check and `quarry top` use it. The upload backlog consists of the objects that the origin has yet to
+//! receive.
 
 use crate::{CallError, call};
 use futures::future::join_all;
@@ -67,7 +70,8 @@ impl ObjectCounts {
         rows.sort_by_key(|row| row.applied);
         let mut shards = BTreeMap::<u32, v1::ShardObjects>::new();
         for mut row in rows {
-            // Only the leader knows the progress and the refusals, and a follower may have been asked later.
+            // The most advanced replica may be a follower that was asked later than the leader. Only the leader knows
+            // the progress of uploads and the refused deletes, so those keep their highest values.
             row.staged_bytes = row.staged_bytes.max(shards.get(&row.shard).map_or(0, |older| older.staged_bytes));
             if let Some(older) = shards.remove(&row.shard).filter(|older| older.refused_deletes > row.refused_deletes) {
                 (row.refused_deletes, row.delete_refusal) = (older.refused_deletes, older.delete_refusal);

@@ -10,6 +10,7 @@ pub fn outsider_advice(reply: &StatusReply, replies: &[&StatusReply]) -> Option<
     if reply.removed {
         return Some(format!("{node} was removed from the cluster: stop it"));
     }
+    // A node that belongs to a cluster is an outsider only if a restore or recovery has left it in an old generation.
     if !reply.cluster.is_empty() {
         let same_cluster = replies.iter().filter(|other| other.cluster == reply.cluster);
         let newer = same_cluster.map(|other| other.generation).max().filter(|newest| *newest > reply.generation);
@@ -18,6 +19,8 @@ pub fn outsider_advice(reply: &StatusReply, replies: &[&StatusReply]) -> Option<
     let cluster_exists = replies.iter().any(|other| !other.cluster.is_empty());
     let is_member = replies.iter().flat_map(|other| &other.groups).any(|group| group.members.contains(&reply.node));
     Some(match (cluster_exists, is_member) {
+        // `unmarked_folder` is set while no roster has marked the node's folder. A member with such a folder has lost
+        // its original one.
         (true, true) if reply.unmarked_folder.is_empty() => format!("{node} has not received the log yet"),
         (true, true) => quarry_meta::lost_folder_advice(node),
         (true, false) => format!("{node} is not a member of the cluster: add it with raft-admin member add"),

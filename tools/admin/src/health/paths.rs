@@ -18,6 +18,7 @@ pub(super) fn problems(directory: &v1::StatusReply) -> Vec<String> {
         if path.clients > 0 {
             problems.push(format!("{at} {}", seen_by_clients(path)));
         }
+        // `peers` are the data nodes that have reported this path. Only the reports of running ones count.
         let peers: Vec<String> = path.peers.iter().filter(|it| running(**it).is_some()).map(u64::to_string).collect();
         if !peers.is_empty() {
             let nodes = if peers.len() == 1 { "node" } else { "nodes" };

@@ -33,7 +33,7 @@ pub(crate) struct InNamespace {
     pub(crate) connect: Connect,
 }
 
-/// Parses and validates a hold.
+/// Parses and validates a TTL.
 pub(super) fn hold(text: &str) -> Result<std::time::Duration, String> {
     let span = humantime::parse_duration(text).ok().filter(|span| span.as_millis() > 0 && *span <= HOLD_MAX);
     span.ok_or_else(|| "expected a duration from 1ms to 30d, such as 12h".to_owned())

@@ -281,7 +281,7 @@ fn content_type(text: &str) -> Result<String, String> {
 }
 
 fn metadata(text: &str) -> Result<Metadata, String> {
-    // No argument holds a zero byte.
+    // A doubled comma is a literal one. A zero byte stands for it during the split, because no argument can hold one.
     let text = text.replace(",,", "\0");
     let pair = |text: &str| {
         let (name, value) = text.split_once('=').ok_or_else(|| format!("expected NAME=VALUE, found {text:?}"))?;

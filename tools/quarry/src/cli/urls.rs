@@ -19,7 +19,8 @@ impl Command {
         };
         match self {
             Self::Put(args) => {
-                // A prefix precedes the keys of the files, and a URL without `=` is no `KEY=FILE`.
+                // With `--prefix`, the keys begin with the prefix, so only that can be a URL. Otherwise a URL among the
+                // files names a key only in the form `KEY=FILE`.
                 let may_be_url = |file: &&mut OsString| split(file).is_none() || file.as_bytes().contains(&b'=');
                 let keys = match &mut args.prefix {
                     Some(prefix) => vec![prefix],
@@ -53,7 +54,8 @@ impl Command {
     }
 }
 
-/// Strips the URLs among `keys` and sets `namespace`, which is empty if it is unknown. Returns whether there was one.
+/// Replaces each URL among `keys` by its key, and sets `namespace`, which starts empty if no flag or variable names it.
+/// All keys must be in one namespace. Returns whether any key was a URL.
 fn resolve(namespace: &mut String, is_literal: bool, keys: Vec<&mut OsString>) -> Result<bool, Failure> {
     let missing = || {
         Failure::usage("the namespace is missing").hint("use quarry://NAMESPACE/KEY, --namespace or QUARRY_NAMESPACE")

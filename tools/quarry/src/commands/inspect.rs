@@ -1,4 +1,7 @@
 //! `quarry inspect journal`: verifies and describes the journal of a stopped data node. It changes no file.
+//!
+//! A *checkpoint* here is the journal's saved index of pages, after which replay starts. A report is *blind* if the
+//! journal is encrypted and no master key was given, so that the pages' keys are unknown.
 
 use clap::Subcommand;
 use quarry_datanode::{

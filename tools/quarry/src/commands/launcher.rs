@@ -1,4 +1,7 @@
 //! Supplies local clusters to `quarry bench` and `quarry demo`.
+//!
+//! Those commands live in crates that this one depends on, so they reach `LocalCluster` through the trait
+//! `ClusterHandle`.
 
 use futures::future::LocalBoxFuture;
 use quarry_admin as admin;

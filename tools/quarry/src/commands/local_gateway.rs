@@ -1,4 +1,4 @@
-//! The gateway of `quarry up --gateway`. It runs in the launcher's process, with the cluster's admin credentials.
+//! The gateway of `quarry up --gateway`. It runs in that command's process, with the cluster's admin credentials.
 
 use super::access_keys;
 use quarry_client::{Client, Cluster, Options};
@@ -30,7 +30,7 @@ impl LocalGateway {
         let keys = cluster.dir().join("access-keys.toml");
         let socket = cluster.dir().join("gateway.sock");
         let (access_key, key) =
-            match access_keys::read_or_empty(&keys)?.keys.into_iter().find(|it| it.1.name == KEY_NAME) {
+            match access_keys::read_or_empty(&keys)?.keys.into_iter().find(|(_, key)| key.name == KEY_NAME) {
                 Some(found) => found,
                 None => access_keys::create(&keys, KEY_NAME.to_owned(), Role::Admin, Vec::new())?,
             };
@@ -45,7 +45,8 @@ impl LocalGateway {
         let options = Options { timeout: STEP_TIMEOUT, ..Options::default() };
         let client = Client::connect(Cluster::from_file(cluster.cluster_file())?, options).await?;
         let gateway = Gateway::bind(client.clone(), &settings).await.map_err(Failure::error)?;
-        let (endpoint, (stop, stopped)) = (gateway.endpoint(), oneshot::channel());
+        let endpoint = gateway.endpoint();
+        let (stop, stopped) = oneshot::channel();
         let task = tokio::spawn(async move {
             gateway.serve(async { stopped.await.unwrap_or(()) }, STOP_TIMEOUT).await;
             // The cluster stops next, so it does not matter what the client leaves open.

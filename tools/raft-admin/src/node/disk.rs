@@ -1,4 +1,7 @@
 //! `raft-admin node forget-disk`: admits a data node that waits for a disk which is gone.
+//!
+//! A data node that starts on an empty folder is not admitted while the shards list pages in its journal, because its
+//! disk may only be unmounted. This command gives those pages up, so that repair replaces them.
 
 use crate::{ClusterArgs, cluster_status::ClusterStatus, report::print_if_new};
 use clap::Args;
@@ -35,6 +38,8 @@ pub(crate) async fn forget(args: &ForgetDiskArgs, format: Format) -> Result<Exit
     let &ForgetDiskArgs { node, force, wait, ref target } = args;
     let cluster = ClusterStatus::fetch(target).await?;
     let began = Instant::now();
+    // `instance` identifies one process of the node. 0 selects the one that waits now, and the later requests name that
+    // same process.
     let mut request = v1::ForgetDiskRequest { node, instance: 0, abandon_durable: force };
     let mut missing = v1::MissingDisk::default();
     let mut shown = String::new();

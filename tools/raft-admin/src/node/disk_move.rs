@@ -17,7 +17,7 @@ const POLL: Duration = Duration::from_secs(1);
 /// How long a fault may hold up all shards. Waiting for a write limit does not count as a fault.
 const BLOCKED_MAX: Duration = Duration::from_secs(15);
 
-/// The failure of a command that would lose `values`.
+/// The failure of a command that would lose `values`. `effect` says what the command has changed so far.
 pub(super) fn refusal(node: u64, values: u64, effect: &str) -> Failure {
     let values = plural(values, "cache value");
     Failure::error(format!("the disk tier of node {node} has the only copy of {values}: {effect}"))
@@ -43,6 +43,7 @@ pub(super) async fn wait(cluster: &ClusterStatus, node: u64, limit: Duration) ->
                     );
                     return Ok(());
                 }
+                // `blocked` names the fault that holds up a shard, and is empty if there is none.
                 if shards.iter().any(|shard| shard.blocked.is_empty()) {
                     unblocked_at = Instant::now();
                 } else if unblocked_at.elapsed() > BLOCKED_MAX {

@@ -2,6 +2,9 @@
 //!
 //! `raft-admin node drain --wait` and `decommission` call [`wait`], which polls the leader of every shard. The shards
 //! drain the node on their own, so the command can be interrupted and repeated.
+//!
+//! A shard is *blocked* if its leader reports a reason why it cannot move values. The wait fails once all unfinished
+//! shards have been blocked for some time.
 
 use crate::{cluster_status::ClusterStatus, report::print_if_new};
 use quarry_admin::CallError;
@@ -182,7 +185,9 @@ impl DrainTracker {
             self.leases_end = None;
             return self.check_blocked(at, self.blocked_timeout());
         }
-        // A later round confirms the end, because a grant that was planned before the drain may be logged after it.
+        // All shards have finished, but readers may still hold leases on the node. Only a round that starts after those
+        // have ended completes the wait. That round also catches a grant that was planned before the drain and logged
+        // after it.
         let lease = self.shards.iter().map(|it| it.lease_ms).max().unwrap_or(0);
         let leases_end = *self.leases_end.get_or_insert_with(|| at + Duration::from_millis(lease));
         if self.until == Until::Moved || asked_at > leases_end { Verdict::Done } else { Verdict::Wait }

@@ -1,6 +1,9 @@
 //! Protects the durable values on a data node that is about to be decommissioned or forgotten.
 //!
 //! The shards do the copying and keep its state, so the command can be interrupted and repeated.
+//!
+//! Of a node's pages, `needed` counts those whose value has too few copies elsewhere, and `last` those whose value has
+//! none. `blocked` says why the copying makes no progress, and is empty while it does.
 
 use crate::{cluster_status::ClusterStatus, report::print_if_new};
 use quarry_admin::CallError;

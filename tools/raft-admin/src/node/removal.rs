@@ -1,5 +1,9 @@
 //! `raft-admin node decommission` and `forget`, which remove a data node for good. Both refuse to lose a value's last
 //! copy unless a flag allows it.
+//!
+//! `decommission` first moves the node's values away. `forget` moves nothing: it removes a dead or decommissioned node
+//! from the directory, and retires its number. `--yes` accepts the loss of `cache` values, and `--force` also that of
+//! durable ones.
 
 use super::{
     args::DecommissionArgs,
@@ -32,8 +36,10 @@ async fn move_values_off(cluster: &ClusterStatus, args: &DecommissionArgs) -> Re
     if disk_values > 0 && !yes && !move_disk {
         return Err(disk_move::refusal(node, disk_values, UNCHANGED));
     }
+    // An older build reports no progress and moves no values, so there is nothing to wait for.
     let cache = drain::fetch_progress(cluster, node).await?.unwrap_or_default();
-    // A drain may evict values, so it starts only with consent to that.
+    // A drain may evict values. If the node has last copies and is not draining yet, the command therefore starts a
+    // drain only with `--yes` or `--move-disk`.
     let last: u64 = cache.iter().filter(|shard| !shard.draining).map(|shard| shard.last).sum();
     if last > 0 && !yes && !move_disk {
         return Err(last_copies_refusal(node, last, UNCHANGED));
@@ -84,6 +90,7 @@ pub(super) async fn decommission(args: &DecommissionArgs, format: Format) -> Res
     let ClusterStatus { trust, metas, .. } = &cluster;
     let abandon_durable = force;
     let accepts_loss = force || yes;
+    // With `look_only`, the request only counts what the node still holds.
     let request = v1::SetStandingRequest {
         node,
         standing: v1::Standing::Decommissioned.into(),

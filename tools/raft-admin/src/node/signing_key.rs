@@ -42,7 +42,8 @@ pub(super) async fn rotate_key(
     let revoke = older
         .iter()
         .fold("quarry keys revoke --root ROOT.KEY --list FILE".to_owned(), |line, it| format!("{line} {it}"));
-    // An older release does not say whether the key is new.
+    // An older release does not say whether the key is new. It then counts as new if the directory did not know its
+    // certificate, or if the node has re-signed anything.
     let was_unknown = admitted.iter().all(|it| it.certificate.serial.0 != rotated.serial);
     if !rotated.is_new.unwrap_or(was_unknown || rotated.resigned > 0) {
         let what = format!(

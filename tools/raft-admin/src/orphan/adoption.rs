@@ -45,6 +45,7 @@ impl Adopter {
             None => PutMode::Create,
             Some(current) if current.version <= version => PutMode::Compare(Some(current.version)),
             Some(current) => {
+                // A newer value with the same bytes counts as adopted, because an interrupted adoption may have put it.
                 let is_same = current.availability != Availability::Lost
                     && (namespace.get(key.as_bytes()).await.map_err(|error| error.to_string())?)
                         .is_some_and(|value| value.bytes == bytes);

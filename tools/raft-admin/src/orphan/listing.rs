@@ -1,4 +1,8 @@
 //! Decodes, selects and formats the orphans that a shard lists, for `raft-admin orphan`.
+//!
+//! A page names its namespace by number. After a restore, that number may belong to another namespace than the one that
+//! the orphan was written to. The protocol calls such an orphan *foreign*. Its shard cannot adopt it in place, so the
+//! command must copy it.
 
 use quarry_proto::v1::{self, decide_orphans_request::Decision};
 use quarry_tools_common::{
@@ -28,7 +32,9 @@ impl Orphan {
         self.foreign.as_ref().or_else(|| names.get(&self.namespace)).map(String::as_str).filter(|it| !it.is_empty())
     }
 
-    /// The namespace that an adoption copies it into; `None` if its shard adopts or refuses it.
+    /// The namespace into which an adoption must copy the orphan: `into`, or else the one that it was written to.
+    /// Returns `None` if the orphan is there already, or if there is no such namespace. Its shard then adopts or
+    /// refuses it.
     pub(super) fn copy_target<'a>(
         &'a self,
         names: &'a BTreeMap<u32, String>,

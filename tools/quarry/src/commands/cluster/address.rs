@@ -1,4 +1,4 @@
-//! The address at which others reach a node.
+//! Parses the address at which others reach a node, from the list of hosts that `quarry cluster files` reads.
 
 use std::{
     fmt,

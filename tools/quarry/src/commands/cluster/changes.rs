@@ -1,4 +1,5 @@
-//! Collects the changes that a command intends, and then shows or applies them.
+//! Collects the changes that `quarry cluster files` or `install` intends, and then shows or applies them. A mistake or
+//! a dry run therefore writes nothing.
 
 use super::systemd::{self, USER};
 use quarry_crashsafe as crashsafe;

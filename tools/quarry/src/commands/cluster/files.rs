@@ -2,6 +2,8 @@
 //!
 //! The root key and the signing keys are never replaced. Credentials are replaced only with `--renew`, and the files
 //! that follow from the list only with `--update`.
+//!
+//! The *list* is the operator's TOML file of the nodes, their hosts and their settings.
 
 use super::{
     address::Address,

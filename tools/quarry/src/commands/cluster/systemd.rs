@@ -1,4 +1,4 @@
-//! The systemd units of the nodes, and the calls to systemd's programs.
+//! The systemd units of the nodes, and the calls to systemd's programs, for `quarry cluster install`.
 
 use quarry_tools_common::{
     exit::{Code, Failure},

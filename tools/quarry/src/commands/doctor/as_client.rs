@@ -1,4 +1,6 @@
 //! Checks a cluster with the credentials of a reader or writer, which may be limited to namespaces.
+//!
+//! `quarry doctor` uses this if the caller is no administrator, and so may not ask the nodes for their status.
 
 use super::{cluster::call_remedy, finding::Finding, reads};
 use futures::future::join_all;

@@ -1,4 +1,4 @@
-//! The result of one check.
+//! The result of one check of `quarry doctor` or `quarry qualify`.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;

@@ -1,4 +1,5 @@
-//! Checks resource limits, huge pages, kernel features, TCP settings and ports.
+//! Checks resource limits, huge pages, kernel features, TCP settings and ports, for `quarry doctor`. `software` means
+//! that the fabric runs over TCP and not on an RDMA card. A limit of `None` is unlimited.
 
 use super::finding::Finding;
 use quarry_fabric::{CongestionControl, Memory, bundled_library, lock_limit};

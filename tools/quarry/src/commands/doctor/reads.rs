@@ -1,4 +1,6 @@
 //! Reads from every data node as a client on this machine would, and names the likely cause of a failure.
+//!
+//! `quarry doctor` calls [`check`], which probes the path to each data node and then the nodes' rails.
 
 use super::finding::Finding;
 use futures::{TryFutureExt as _, future::join_all};
@@ -70,7 +72,8 @@ async fn probe(
     trust: &Trust,
     timeout: Duration,
 ) -> Result<(Known, Vec<PathProbe>, Vec<RailProbe>), String> {
-    // A client's timeout includes its lookups. Meta nodes that do not answer end the other call sooner.
+    // A client's timeout includes its DNS lookups, so it gets extra time. If the meta nodes do not answer, the request
+    // for the regions still fails after `timeout`.
     let options = Options { timeout: timeout + Names::LOOKUP_MAX, ..Options::default() };
     let (known, client) = tokio::try_join!(
         regions::known(trust, &cluster.metas, timeout).map_err(|error| error.to_string()),
@@ -87,6 +90,7 @@ fn probe_limit(nodes: usize, timeout: Duration) -> Duration {
     (timeout / rounds.max(1)).max(PROBE_LIMIT_MIN.min(timeout))
 }
 
+/// Explains a failed probe. Returns `None` if it has passed.
 async fn failure(known: &Known, probe: &PathProbe, timeout: Duration) -> Option<Finding> {
     let error = probe.outcome.as_ref().err()?;
     let found = format!("data node {} at {}: {error}", probe.node.0, probe.address);
@@ -99,6 +103,7 @@ async fn failure(known: &Known, probe: &PathProbe, timeout: Duration) -> Option<
     })
 }
 
+/// Looks for the reason why a node moves no data. Returns `None` if its fabric address is unknown.
 async fn evidence(known: &Known, probe: &PathProbe, timeout: Duration) -> Option<Evidence> {
     let record = known.first_record(probe.node)?;
     if let Some(warning) = regions::loopback_warning(&probe.address, record) {

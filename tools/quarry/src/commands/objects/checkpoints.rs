@@ -1,4 +1,5 @@
-//! The subcommands of `checkpoint`.
+//! `quarry checkpoint`: lists, prunes, rewinds, deletes and persists the steps of a run. The client's `Run` decides
+//! what happens to each step, and this file prints the results.
 
 use crate::{
     cli::{CheckpointCommand, CheckpointLsArgs, PruneArgs},
@@ -100,7 +101,8 @@ impl Report {
 
     async fn latest(&self, notifies: bool) -> Result<(), Failure> {
         let resume = with_notice(notifies, self.run.resume()).await?;
-        // A script takes "not found" for a new run.
+        // A run that has only broken steps must not exit with "not found", because a script would take it for a new run
+        // and start over.
         if let Some(refusal) = resume.refusal() {
             let hint = "to start over, delete those steps with quarry checkpoint rm";
             return Err(Failure::error(printable(&refusal)).hint(hint));

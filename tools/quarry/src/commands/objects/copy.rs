@@ -1,4 +1,7 @@
 //! `cp`: expands its sources and gives each file or object its target. `mv` and `sync` use the same steps.
+//!
+//! A *job* is the copy of one file or object. `Transfers` runs the jobs, and `Markers` orders them so that a marker
+//! follows the objects that it names.
 
 use crate::{
     cli::{CopyArgs, TransferArgs, UploadArgs},
@@ -54,6 +57,7 @@ pub(super) struct Plan {
     pub(super) names: Vec<(String, String)>,
     pub(super) markers: Markers,
     pub(super) progress: Progress,
+    /// Whether results are printed. They are not if standard output gets the bytes.
     has_rows: bool,
 }
 
@@ -130,7 +134,7 @@ fn refuse_file_named_like_folder(entries: &mut [Entry]) {
     }
 }
 
-/// The jobs that are about one file or object.
+/// Counts the jobs that are about one file or object. The others only report a failed listing.
 pub(super) fn count_keys(jobs: &[Job]) -> usize {
     jobs.iter().filter(|job| !job.plan.as_ref().is_err_and(Failure::is_of_listing)).count()
 }
@@ -213,6 +217,7 @@ async fn open(client: &Client, namespace: &str) -> Result<Objects, Failure> {
     })
 }
 
+/// Lists the files or objects that one source argument stands for. A failure becomes an entry too.
 async fn expand(source: &Location, args: &CopyArgs, namespaces: &Namespaces) -> Vec<Entry> {
     let recursive = args.recursive;
     let (name, source) = match source {
@@ -305,7 +310,7 @@ pub(super) async fn objects_in(
         let relative = relative(key);
         let needs_origin = !stat.cached && matches!(stat.state, None | Some(UploadState::Uploaded));
         let source = match &listing.origin_failure {
-            // Each attempt would take a whole timeout.
+            // The origin has just failed, and each attempt to read from it would take a whole timeout.
             Some(failure) if needs_origin => Err(failure.clone().about(|_| "only the origin has its bytes".to_owned())),
             _ => Ok(Source::Object(objects.clone(), stat.key.clone())),
         };
@@ -334,6 +339,8 @@ pub(super) fn target(
     }
 }
 
+/// Formats the result of one job, whose source and target are `names`. The text format shows only failures, and only
+/// with `lists_failures`.
 pub(super) fn row(
     names: &(String, String),
     result: &Result<Copied, Failure>,

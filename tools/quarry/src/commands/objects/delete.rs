@@ -1,4 +1,7 @@
 //! Deletes objects for `rm`, `mv` and `sync --delete`.
+//!
+//! An object without an upload state exists only in the origin, and may be another program's. It is deleted only with
+//! `--include-origin-only`. `Removal` orders the deletes so that a marker goes before the objects that it names.
 
 use crate::{
     cli::RmArgs,
@@ -52,7 +55,7 @@ impl Deleter {
             return Ok((json!({ "deletion": "dry_run", "bytes": stat.length }), "would be deleted".to_owned()));
         }
         let deletion = objects.with_options(options).delete(&key).await?;
-        if deletion == Deletion::Done && is_foreign(objects, key.as_ref()).await {
+        if deletion == Deletion::Done && is_only_in_origin(objects, key.as_ref()).await {
             return Err(ObjectError::OnlyInOrigin { key }.into());
         }
         Ok(describe(deletion))
@@ -66,7 +69,7 @@ impl Deleter {
         }
         match objects.with_options(self.options()).delete(key.as_bytes()).await? {
             Deletion::NotFound => Err(missing(name)),
-            Deletion::Done if is_foreign(objects, key.as_bytes()).await => {
+            Deletion::Done if is_only_in_origin(objects, key.as_bytes()).await => {
                 let text = "deleted; another program's object of this name stays in the origin";
                 Ok((json!({ "deletion": "done", "foreign_object_stays": true }), text.to_owned()))
             }
@@ -98,7 +101,7 @@ fn describe(deletion: Deletion) -> (serde_json::Value, String) {
 }
 
 /// Whether only the origin has `key`. A delete has succeeded even if this call fails, so its timeout is short.
-async fn is_foreign(objects: &Objects, key: &[u8]) -> bool {
+async fn is_only_in_origin(objects: &Objects, key: &[u8]) -> bool {
     matches!(timeout(STAT_TIMEOUT, objects.stat(key)).await, Ok(Ok(Some(stat))) if stat.state.is_none())
 }
 

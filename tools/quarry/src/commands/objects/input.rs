@@ -43,7 +43,8 @@ pub(super) enum Source {
 }
 
 impl Source {
-    /// The same source for another read, unless that has begun. Only a source of known length yields its bytes again.
+    /// Returns the same source for another read, or `None` for a pipe that is partly read. Only a source of known
+    /// length yields the same bytes again.
     pub(super) fn again(&self) -> Option<Self> {
         match self {
             Self::Object(objects, key) => Some(Self::Object(objects.clone(), key.clone())),
@@ -211,7 +212,8 @@ impl Input {
         (self.length, self.modified, self.stat.as_ref().and_then(|stat| stat.version))
     }
 
-    /// When its checkpoint was saved, if it is a `.metadata`.
+    /// The time at which a checkpoint was saved, given that this input is its `.metadata`. Without a recorded time, it
+    /// is that of the last modification.
     pub(super) fn saved(&self) -> Option<SystemTime> {
         self.stat.as_ref().and_then(|stat| save_time(&stat.metadata)).or(self.modified)
     }

@@ -1,4 +1,5 @@
-//! The listing of the commands on folders. If the origin fails, it goes on with the cluster's objects and keeps the failure.
+//! Lists the objects under a prefix for `ls`, `cp`, `rm` and `sync`, one reply at a time. If the origin fails, the
+//! listing goes on with the objects that the cluster knows, and keeps the failure for the caller.
 
 use crate::commands::objects::{LIST_PAGE, printable};
 use quarry_client::{FolderPage, LeftOut, ObjectError, ObjectKey, ObjectOptions, Objects, OriginFailureKind};

@@ -1,4 +1,7 @@
 //! `mv`: copies like `cp`, and then deletes each source whose copy is safe and which has not changed meanwhile.
+//!
+//! A local copy is safe once it is synced. For an object, the client's `secure_copy` decides: if an origin has the
+//! source, an origin must have the copy too. A marker is deleted before its *parts*, the objects that it names.
 
 use crate::{
     cli::{CopyArgs, MoveArgs},
@@ -68,7 +71,8 @@ pub(crate) async fn mv(args: MoveArgs, format: Format) -> Result<(), Failure> {
 
     let removal = markers.removal(&jobs);
     let mut transfers = transfers(&args.transfer);
-    (transfers.is_move, transfers.markers) = (true, markers);
+    transfers.is_move = true;
+    transfers.markers = markers;
     let mut results = BTreeMap::new();
     let keep = |index, result: &Result<Copied, Failure>| {
         results.insert(index, result.clone());
@@ -150,7 +154,8 @@ async fn remove_folders(source: &Location, namespaces: &Namespaces, format: Form
     Ok(())
 }
 
-/// Also fails a job that has a pipe or a device at one end.
+/// Returns the source and the target of a job, or `None` if it has failed already. Fails the job if either is not a
+/// regular file or an object.
 fn ends_of(job: &mut Job) -> Option<(End, End)> {
     let file = |path: PathBuf| End::File(path.clone(), path.metadata().ok().map(Box::new));
     let (source, target) = job.plan.as_ref().ok()?;
@@ -220,7 +225,8 @@ async fn secure(source: &End, target: &End, copied: &mut Copied, timeout: Durati
     }
 }
 
-/// The ETag of an object in a folder origin begins with its inode and time of modification.
+/// Whether `file` is the very file in which a folder origin stores the object, so that deleting the source would delete
+/// the copy. The ETag of such an object begins with its inode and time of modification.
 fn is_origins_file(objects: &Objects, stat: &ObjectStat, file: &Metadata) -> bool {
     let start = format!("{:x}-{:x}.{:x}-", file.ino(), file.mtime(), file.mtime_nsec());
     objects.policy().origin.as_ref().is_some_and(|origin| origin.kind() == OriginKind::Folder)
@@ -258,8 +264,8 @@ async fn remove(source: &End, copied: &Copied, deleter: Deleter) -> Result<Left,
     }
 }
 
-/// A writer can restore the time of modification, but not that of the last change. Removing another hard link moves
-/// that too.
+/// Whether a source file is still the one that was copied. A writer can restore the mtime, so the ctime is compared
+/// too, unless the number of hard links has changed, which also moves the ctime.
 fn is_unchanged(before: &Metadata, now: &Metadata) -> bool {
     let identity = |it: &Metadata| (it.dev(), it.ino(), it.len(), it.mtime(), it.mtime_nsec());
     let changed = |it: &Metadata| (it.ctime(), it.ctime_nsec());

@@ -1,4 +1,5 @@
-//! Warns when a command has left a run without a checkpoint that lasts.
+//! Warns when `cp`, `mv`, `sync` or `rm` has left a run without a checkpoint that lasts. The client's `RunWatch`
+//! examines the affected runs before and after the command, and words the warnings.
 
 use crate::commands::objects::{
     transfer::{Job, Target},

@@ -34,6 +34,8 @@ pub(super) fn rows(before: &Counts, now: &Counts, seconds: f64) -> Vec<Row> {
     let row = |(name, uses): (&str, Vec<(u64, &v1::NamespaceUse)>)| {
         let total = |of: fn(&v1::NamespaceUse) -> u64| uses.iter().map(|(_, it)| of(it)).sum::<u64>();
         let added = |of: fn(&v1::NamespaceUse) -> u64| {
+            // This is `None` if the meta node was not in the earlier reading. A namespace that is new since then counts
+            // from 0.
             let earlier = |node| Some(before.get(node)?.iter().find(|it| it.name == name).map_or(0, of));
             uses.iter().filter_map(|(node, it)| Some(of(it).saturating_sub(earlier(node)?))).sum::<u64>()
         };

@@ -42,6 +42,7 @@ pub(crate) async fn ls(args: ListArgs, format: Format) -> Result<(), Failure> {
                 }
             }
         }
+        // If the reply ends within a subfolder, the next call skips the rest of it, because it has its row already.
         after = page.after.map(|end| match rows.last() {
             Some(Row::Folder(last)) if end.as_bytes().starts_with(last.as_bytes()) => last_key_in(last),
             _ => end,
@@ -60,6 +61,7 @@ fn folder_of(key: &Key, prefix_bytes: usize) -> Option<Key> {
     Key::new(&key.as_bytes()[..=prefix_bytes + slash]).ok()
 }
 
+/// The greatest possible key that begins with `folder`.
 fn last_key_in(folder: &Key) -> Key {
     let mut bytes = folder.as_bytes().to_vec();
     bytes.resize(KEY_BYTES_MAX, u8::MAX);
@@ -88,6 +90,7 @@ fn row(args: &ListArgs, entry: &Listed, format: Format) -> String {
     }
 }
 
+/// Prints `run`, the number of leading keys that exist, and fails if a key is missing.
 pub(crate) async fn exists(args: ExistsArgs, format: Format) -> Result<(), Failure> {
     let keys = args.form.read_all(&args.keys)?;
     let (client, run) = match in_namespace(&args.namespace, DeadlineScope::One).await? {

@@ -52,7 +52,8 @@ pub(super) async fn connect_with_timeout(
 ) -> Result<Client, Failure> {
     let cluster = cluster(&args.cluster, args.credentials.as_deref())?;
     let locality = Locality::new(&args.client_host, &args.client_zone)?.or_environment()?;
-    // With a dead name server, this lookup and that of the data nodes would together take the default timeout.
+    // The meta nodes' names are resolved before the command's deadline starts. With a dead name server, this DNS lookup
+    // and that of the data nodes would otherwise use up the default timeout.
     let builder = Client::builder(cluster).resolve_names(timeout).await;
     Ok(builder.options(options(timeout, scope, Instant::now())).locality(locality).connect().await?)
 }

@@ -1,4 +1,7 @@
-//! The `namespace` commands.
+//! `quarry namespace`: creates, lists, changes, clears and deletes namespaces.
+//!
+//! The cluster stores a namespace of objects as a `durable` one with an `ObjectPolicy`, which has its origin and upload
+//! settings. `least` is the fewest copies with which a put succeeds, which `--min-copies` sets.
 
 use super::{DeadlineScope, close, connect};
 use crate::{
@@ -19,18 +22,24 @@ use quarry_wire::units::millis;
 use serde_json::{Value, json};
 use std::io::{self, IsTerminal as _};
 
-/// A namespace, with its policy if it holds objects, and its option overwrite.
-struct Described(NamespaceInfo, Option<ObjectPolicy>, bool);
+/// What the commands print about a namespace.
+struct Described {
+    info: NamespaceInfo,
+    /// This is `None` unless the namespace holds objects.
+    policy: Option<ObjectPolicy>,
+    /// Whether a put replaces an existing object.
+    overwrites: bool,
+}
 
 pub(crate) async fn namespace(command: NamespaceCommand, format: Format) -> Result<(), Failure> {
     match command {
         NamespaceCommand::Create { name, class, copies, least, quota, policy, connect: to } => {
             let implied = if policy.origin.is_some() { ClassArg::Objects } else { ClassArg::Cache };
             let class = class.unwrap_or(implied);
-            let small = |number: u32| u8::try_from(number).expect("the parser allows 1 to 3");
+            let to_u8 = |number: u32| u8::try_from(number).expect("the parser allows 1 to 3");
             let stored = if class == ClassArg::Cache { Class::Cache } else { Class::Durable };
-            let copies = small(copies);
-            let least = least.map(small);
+            let copies = to_u8(copies);
+            let least = least.map(to_u8);
             let spec = NamespaceSpec { name, class: stored, copies, least, quota_bytes: quota };
             let objects = if class == ClassArg::Objects { Some(objects_spec(&spec, &policy)?) } else { None };
             if objects.is_none() && *policy != PolicyArgs::default() {
@@ -41,11 +50,19 @@ pub(crate) async fn namespace(command: NamespaceCommand, format: Format) -> Resu
             let created = match objects {
                 Some(spec) => {
                     let objects = client.create_objects(spec).await?;
-                    Described(objects.info().clone(), Some(objects.policy().clone()), objects.overwrites())
+                    Described {
+                        info: objects.info().clone(),
+                        policy: Some(objects.policy().clone()),
+                        overwrites: objects.overwrites(),
+                    }
                 }
-                None => Described(client.create_namespace(spec).await?.info().clone(), None, false),
+                None => Described {
+                    info: client.create_namespace(spec).await?.info().clone(),
+                    policy: None,
+                    overwrites: false,
+                },
             };
-            let Described(NamespaceInfo { id, name, .. }, policy, _) = &created;
+            let Described { info: NamespaceInfo { id, name, .. }, policy, .. } = &created;
             match format {
                 Format::Json => line(created.json())?,
                 Format::Text if policy.is_none() => line(format_args!("made {id} {name:?}"))?,
@@ -84,6 +101,8 @@ pub(crate) async fn namespace(command: NamespaceCommand, format: Format) -> Resu
         NamespaceCommand::Delete { purge: args, abandon_origin } => {
             let unuploaded = confirm(&args, "delete, with all its values or objects,").await?;
             let client = connect(&args.connect, DeadlineScope::One).await?;
+            // Abandoning does not wait for the origin, which may then keep deleted objects and parts of unfinished
+            // uploads.
             let id = match abandon_origin {
                 true => client.abandon_namespace(&args.name, unuploaded).await?,
                 false => client.delete_namespace(&args.name, unuploaded).await?,
@@ -98,7 +117,8 @@ pub(crate) async fn namespace(command: NamespaceCommand, format: Format) -> Resu
     Ok(())
 }
 
-/// Asks for the namespace's name on a terminal, unless `--yes` is given.
+/// Has the user confirm `action` by typing the namespace's name, unless `--yes` is given. Returns whether the action
+/// drops objects that are not uploaded yet, or refuses to run while there are any.
 async fn confirm(
     PurgeArgs { name, yes, drop_unuploaded, .. }: &PurgeArgs,
     action: &str,
@@ -117,6 +137,8 @@ async fn confirm(
     Ok(if *drop_unuploaded { Unuploaded::Drop } else { Unuploaded::Refuse })
 }
 
+/// Collects the settings that the command line names. A limit has two levels of `Option`: an absent flag keeps the
+/// limit, and the value `none` removes it.
 fn change(args: &SetArgs) -> NamespaceChange {
     let change = set(NamespaceChange::new(), args.quota.map(|it| it.0), NamespaceChange::quota_bytes);
     let change = set(change, args.upload.map(Into::into), NamespaceChange::upload);
@@ -129,9 +151,13 @@ fn change(args: &SetArgs) -> NamespaceChange {
 
 /// Calls a builder's `setter` if the option was given.
 fn set<B, T>(builder: B, value: Option<T>, setter: fn(B, T) -> B) -> B {
-    value.into_iter().fold(builder, setter)
+    match value {
+        Some(value) => setter(builder, value),
+        None => builder,
+    }
 }
 
+/// Describes a new namespace of objects. Without `--origin`, its origin is a folder with the namespace's name.
 fn objects_spec(base: &NamespaceSpec, policy: &PolicyArgs) -> Result<ObjectsSpec, Failure> {
     let origin = match policy.origin.as_deref() {
         Some(url) if url.trim().eq_ignore_ascii_case("none") => None,
@@ -154,7 +180,7 @@ fn objects_spec(base: &NamespaceSpec, policy: &PolicyArgs) -> Result<ObjectsSpec
 async fn describe(client: &Client, info: NamespaceInfo) -> Result<Described, ObjectError> {
     let policy = client.object_policy(&info.name).await?;
     let overwrites = policy.is_some() && client.objects(&info.name).await?.overwrites();
-    Ok(Described(info, policy, overwrites))
+    Ok(Described { info, policy, overwrites })
 }
 
 async fn list(client: &Client) -> Result<Vec<Described>, Failure> {
@@ -174,10 +200,16 @@ async fn list(client: &Client) -> Result<Vec<Described>, Failure> {
 /// option.
 fn text(all: &[Described]) -> String {
     let header = ["id", "name", "class", "copies", "least", "quota", "origin", "overwrite"];
-    let unused = [all.iter().all(|it| it.1.is_none()), all.iter().all(|it| !it.2)];
-    let columns = header.len() - unused.into_iter().filter(|is_unused| *is_unused).count();
+    let mut columns = header.len();
+    if all.iter().all(|it| !it.overwrites) {
+        columns -= 1;
+    }
+    // Only a namespace of objects can overwrite, so `origin` is the last column by now.
+    if all.iter().all(|it| it.policy.is_none()) {
+        columns -= 1;
+    }
     let mut shown = table(&header[..columns]);
-    for described @ Described(it, policy, overwrites) in all {
+    for described @ Described { info: it, policy, overwrites } in all {
         let row = [
             it.id.to_string(),
             it.name.clone(),
@@ -195,16 +227,16 @@ fn text(all: &[Described]) -> String {
 
 impl Described {
     fn class(&self) -> String {
-        if self.1.is_some() { "objects".to_owned() } else { format!("{:?}", self.0.class).to_lowercase() }
+        if self.policy.is_some() { "objects".to_owned() } else { format!("{:?}", self.info.class).to_lowercase() }
     }
 
     fn origin(&self) -> String {
-        let Some(policy) = &self.1 else { return String::new() };
+        let Some(policy) = &self.policy else { return String::new() };
         policy.origin.as_ref().map_or_else(|| "none".to_owned(), ToString::to_string)
     }
 
     fn json(&self) -> Value {
-        let Self(it, policy, overwrites) = self;
+        let Self { info: it, policy, overwrites } = self;
         let mut row = json!({ "id": it.id.0, "name": it.name, "class": self.class(), "copies": it.copies,
             "least": it.least, "quota_bytes": it.quota_bytes });
         if let Some(policy) = policy {

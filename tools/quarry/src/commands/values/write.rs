@@ -1,4 +1,7 @@
 //! `put`: writes values from standard input, files or folders.
+//!
+//! The command reads its first batch before it connects. If the namespace turns out to hold objects, `objects::put`
+//! takes over, with the bytes that were already read from pipes.
 
 use super::{
     DeadlineScope, Opened, close, in_namespace,
@@ -94,7 +97,8 @@ pub(crate) async fn put(args: PutArgs, format: Format) -> Result<(), Failure> {
                         on_interrupt(&progress, Progress::interrupted)?;
                     }
                 }
-                // Without such a cluster or namespace, the input is no object either.
+                // The command has connected only because an oversized input might be an object. Without such a cluster
+                // or namespace, it reports the size instead.
                 Err(failure) if items.is_empty() && failure.code == Code::NotFound => {}
                 Err(failure) => return Err(failure),
             }
@@ -228,7 +232,8 @@ async fn check_existing(
     results
 }
 
-/// Whether only a read can tell the value from `bytes`. Different bytes may have the same CRC.
+/// Whether the stored value matches `bytes` and `wanted` as far as its status shows. The caller must still read it,
+/// because different bytes may have the same CRC.
 fn may_be_written(status: &Status, bytes: &[u8], wanted: Retention) -> bool {
     let may_be_same = status.payload_bytes == bytes.len() as u64 && status.payload_crc == crc32c(bytes);
     let is_kept = status.copies_wanted >= wanted.copies && status.hold_left.is_some() == wanted.has_hold;

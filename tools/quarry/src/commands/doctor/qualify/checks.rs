@@ -1,4 +1,8 @@
-//! The checks of `quarry qualify`. Each guarantee is tested beside a transfer that must succeed.
+//! The checks of `quarry qualify`, which test the fabric against scratch memory on another host, the *target*.
+//!
+//! Quarry relies on four guarantees: a completed write is visible, a read key cannot write, a released key no longer
+//! works, and no write lands after its endpoint was closed. Each check also makes a transfer that must succeed, so that
+//! a dead connection cannot pass. A *block* here is 1 MiB of that memory.
 
 use super::{
     QualifyArgs,
@@ -16,7 +20,7 @@ const BLOCK_BYTES: usize = 1 << 20;
 /// The operations in flight, each on a block of its own.
 const BLOCKS: usize = MEMORY_BYTES / BLOCK_BYTES;
 const FENCES: u32 = 3;
-/// How long a write gets to land although it must not.
+/// How long a check waits before it concludes that a forbidden write has not landed.
 const SETTLE: Duration = Duration::from_millis(300);
 const UNSAFE: &str = "do not run Quarry on this fabric, and send this report to Quarry's maintainers";
 

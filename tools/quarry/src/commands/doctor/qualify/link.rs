@@ -1,4 +1,5 @@
-//! The control connection between the two hosts: one line of JSON per message.
+//! The control connection between the two hosts of `quarry qualify`, with one line of JSON per message. The host that
+//! runs the checks sends requests to the *target*, which offers memory over the fabric.
 
 use crate::commands::doctor::finding::State;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};

@@ -1,4 +1,5 @@
-//! The listening side: memory that the other host reads and writes, as a client would a data node's.
+//! The listening side of `quarry qualify`. It offers memory that the other host reads and writes, as a client would a
+//! data node's.
 
 use super::link::{Host, Keys, Link, MEMORY_BYTES, Request};
 use quarry_fabric::{Access, Endpoint, EndpointConfig, FabricError, Memory, Registration};
@@ -46,7 +47,8 @@ impl Target {
         })
     }
 
-    /// The registrations stay, because a data node relies on closing the endpoint alone.
+    /// Closes the endpoint and clears the memory, so that a late write shows. The registrations stay, because a data
+    /// node relies on closing the endpoint alone.
     fn fence(&mut self) -> Result<(), FabricError> {
         let zeros = vec![0; MEMORY_BYTES];
         if let Some(endpoint) = self.endpoint.take() {
@@ -55,7 +57,8 @@ impl Target {
         self.memory.copy_in(0, &zeros)
     }
 
-    /// Releases the old keys only afterwards, because a card would give them out again.
+    /// Registers the memory under new keys. It releases the old keys only afterwards, because a card would otherwise
+    /// give them out again.
     fn register(&mut self) -> Result<Keys, FabricError> {
         let endpoint = self.endpoint.as_ref().ok_or(FabricError::Closed { what: "endpoint" })?;
         let register = |access| endpoint.register(&self.memory, 0..MEMORY_BYTES, access, None);

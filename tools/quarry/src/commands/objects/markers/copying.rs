@@ -49,6 +49,7 @@ impl Markers {
     /// Finds the markers, and fails the jobs of those that are broken.
     pub(crate) async fn find(jobs: &mut [Job], places: &[Place], format: Format) -> Self {
         let mut markers = Self { format, ..Self::default() };
+        // A user who downloads one named object gets it as it is, even if it is a marker.
         if matches!((&*jobs, places), ([Job { plan: Ok((_, target)), .. }], [Place { is_named: true, .. }]) if !matches!(target, Target::Object(..)))
         {
             return markers;
@@ -122,10 +123,11 @@ impl Markers {
                 if matches!(marker.retracted.get(), Some(Ok(true))) { "; the earlier one is removed" } else { "" };
             return Err(failure.about(|why| format!("{why}{note}")));
         }
-        // No list is that long. The marker still comes last, and its folder is judged as if it had none.
+        // A marker cannot name that many objects, so its copy names none. It is still copied last.
         if parts.len() > NAMED_MAX as usize {
             parts.clear();
         }
+        // The marker must expire before the first of its parts does.
         let mut ttl = None;
         if let Some((at, name)) = expiries.into_iter().min() {
             let left = at.saturating_duration_since(Instant::now());
@@ -150,6 +152,7 @@ impl Markers {
     /// Removes the destination's markers of a part that is about to be replaced. Old and new parts would otherwise
     /// look like one whole checkpoint. Fails if the source's marker cannot take the place of the destination's.
     pub(crate) async fn release(&self, job: usize) -> Result<(), Failure> {
+        // The first entry is `job` itself. The others are the markers that name it, directly or through another marker.
         let above = self.sequence.with_waiters([job]);
         let markers = || above[1..].iter().rev().map(|index| (&self.names[*index], &self.by_job[index]));
         let kept = |name: &str, why: &str| printable(&format!("it is not replaced, because its marker {name} {why}"));

@@ -1,6 +1,8 @@
-//! Finds the copy of a part that an earlier command has made.
+//! Checks that the destination already has a *part*, which is a file or object that a marker names. The scan of a
+//! marker calls this for each part that the command does not copy itself.
 //!
-//! All saves of a model have shards of the same names and lengths, so only the contents show to which save one belongs.
+//! All checkpoints of a model have files of the same names and lengths, so only the contents show to which one a part
+//! belongs.
 
 use super::{
     faults::{check_object, refusal},
@@ -45,13 +47,15 @@ pub(super) async fn find_copy(
     let mut named = None;
     if let Some(stat) = &copy.stat {
         check_object(path, stat, None)?;
+        // A marker cannot name an object that only the origin knows, which has no upload state.
         named = stat.state.and(stat.version).map(|version| (stat.key.clone(), version));
     }
     let original = match source {
         Source::Object(objects, key) => beside_object(objects, key, path).await?,
         Source::File(file) | Source::Started(file, _) => beside_file(file, path)?,
     };
-    // The source lacks a part that was moved ahead of its marker, or that another host has written.
+    // The source may lack a part that was moved ahead of its marker, or that another host has written. The copy is then
+    // accepted without a comparison.
     if let Some(original) = original
         && !is_same(original, copy).await?
     {
@@ -81,7 +85,7 @@ async fn is_same(original: Part, copy: Part) -> Result<bool, Failure> {
     if original.length != copy.length {
         return Ok(false);
     }
-    // The shards of two saves have the same length and CRC once in four billion, which does not justify reading both.
+    // The parts of two saves have the same length and CRC once in four billion, which does not justify reading both.
     let checksum = |part: &Part| part.stat.as_ref()?.checksum;
     if let (Some(one), Some(other)) = (checksum(&original), checksum(&copy)) {
         return Ok(one == other);

@@ -1,4 +1,4 @@
-//! Says why a marker is not copied.
+//! Says why `cp`, `mv` or `sync` does not copy a marker: one of its *parts*, the objects that it names, has a fault.
 
 use crate::commands::objects::printable;
 use quarry_client::{ObjectStat, Version, rules::RequiredPart};

@@ -1,4 +1,7 @@
 //! Finds the markers of checkpoints, and the files beside them, by their paths. No I/O.
+//!
+//! A file called `.metadata` or `__RANK.metadata` counts as a marker by its name alone. For such a path, `parts_prefix`
+//! returns how the paths of the files that it covers begin.
 
 use quarry_client::rules::parts_prefix;
 use std::collections::BTreeSet;
@@ -39,8 +42,8 @@ impl<'a> Paths<'a> {
         self.from(path).next().filter(|(found, _)| *found == path).map(|(_, index)| index)
     }
 
-    /// The paths that the name of `marker` covers. Another marker with a list may name this one, so only the `.metadata`
-    /// of a subfolder or a rank counts.
+    /// The indices of the paths that the name of `marker` covers. `has_list` tells whether an object names others
+    /// explicitly. Such an object may name `marker` itself, so it is left out unless it is a `.metadata` too.
     pub(super) fn beside(&self, marker: &str, has_list: impl Fn(usize) -> bool) -> Vec<usize> {
         let Some(start) = parts_prefix(marker) else { return Vec::new() };
         let covered = self.from(&start).take_while(|(path, _)| path.starts_with(&start));

@@ -1,4 +1,7 @@
 //! Deletes each marker before its parts, so that no reader finds a marker without them.
+//!
+//! A marker's *parts* are the objects on its list, and for a `.metadata` also the files beside it. `rm`, `mv` and
+//! `sync` run their deletes concurrently through [`Removal`], and identify each by its index.
 
 use crate::commands::objects::{
     markers::{

@@ -1,4 +1,9 @@
 //! Finds the markers among the sources of a command, and checks that their parts are there.
+//!
+//! `Markers::find` runs the scan before any byte is copied. A *job* is the copy of one file or object, and is
+//! identified by its index. A marker's *parts* are the files or objects that must exist wherever it does. They follow
+//! from its *list* of named objects, from the bytes of a checkpoint's `.metadata`, or from its name. `parts_prefix`
+//! recognizes such a name.
 
 use crate::commands::{
     objects::{
@@ -103,7 +108,8 @@ impl<'a> MarkerScan<'a> {
             Err(failure) => Err(failure.clone()),
         };
         match checked {
-            // A user may look at any marker, or copy a folder file by file.
+            // A readable marker that the user names without any of its parts is copied despite its fault. The user may
+            // want to look at it, or copy a folder file by file.
             Err(failure) if *is_named && marker.parts.is_empty() && marker.stamp.is_some() => {
                 if matches!(marker.target, Some(Target::Object(..))) {
                     warn(&format!("{path} does not name its parts: {failure}"), self.format);
@@ -205,6 +211,8 @@ impl<'a> MarkerScan<'a> {
                 let stat = stat?.ok_or_else(|| refusal(part.as_str(), "is missing"))?;
                 check_object(part.as_str(), &stat, Some(version))?;
                 let path = relative(split(key.as_str()).0, part.as_str());
+                // A part is borrowed if it lies outside the marker's folder. A copy within the namespace goes on naming
+                // that same object.
                 let is_borrowed = path.starts_with("../");
                 if is_borrowed && matches!(target, Target::Object(other, _) if other.info().id == objects.info().id) {
                     if stat.state.is_some() {

@@ -1,4 +1,7 @@
 //! Orders concurrent steps, some of which wait for others. No I/O.
+//!
+//! A *step* here is one copy or delete of a command, identified by its index. The copy of a marker waits for the
+//! objects that it names, and their deletes wait for that of the marker.
 
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::sync::SetOnce;

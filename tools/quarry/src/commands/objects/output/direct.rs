@@ -30,6 +30,7 @@ impl DirectWriter {
     pub(super) fn new(file: Arc<File>) -> Option<Self> {
         set_direct(&file, true).ok()?;
         let buffer = vec![0; BUFFER_BYTES + BLOCK_BYTES];
+        // This is the distance from the buffer's address to the next aligned one.
         let start = buffer.as_ptr().addr().wrapping_neg() % BLOCK_BYTES;
         Some(Self { file, offset: 0, buffer, start, waiting: 0 })
     }

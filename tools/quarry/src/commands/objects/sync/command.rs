@@ -1,5 +1,8 @@
 //! Runs `quarry sync`. It lists both folders and copies the entries that differ. With `--delete` it then deletes the
 //! *surplus*, the entries that only the destination has, unless a copy has failed.
+//!
+//! A surplus file may be *in the way* of a new folder of the same name, or the reverse. It is deleted after all other
+//! copies, and before the copy that it blocks.
 
 use super::{
     consent,
@@ -58,7 +61,7 @@ pub(crate) async fn sync(args: SyncArgs, format: Format) -> Result<(), Failure> 
     check(&args.transfer, slice::from_ref(source), destination)?;
     let excludes = Excludes::parse(&args.exclude)?;
     let (client, namespaces) = open_all(&args.transfer, &locations).await?;
-    let run = Run { args: &args, client: &client, namespaces: &namespaces, destination, format };
+    let run = SyncCommand { args: &args, client: &client, namespaces: &namespaces, destination, format };
     let result = Box::pin(run.sync(source, &excludes)).await;
     close(client).await;
     result
@@ -73,7 +76,7 @@ fn folder(argument: &std::ffi::OsStr) -> Result<Location, Failure> {
     }
 }
 
-struct Run<'a> {
+struct SyncCommand<'a> {
     args: &'a SyncArgs,
     client: &'a Client,
     namespaces: &'a Namespaces,
@@ -95,7 +98,7 @@ impl Surplus {
     }
 }
 
-impl Run<'_> {
+impl SyncCommand<'_> {
     async fn sync(&self, source: &Location, excludes: &Excludes) -> Result<(), Failure> {
         let args = self.args;
         if let (Some(one), Some(other)) = (self.location(source), self.location(self.destination))
@@ -125,6 +128,7 @@ impl Run<'_> {
                 }
             }
         }
+        // Too many deletes do not stop the copies. The command deletes nothing, and fails at the end.
         let allowed = consent::check_limit(args, surplus.len());
         if allowed.is_err() && !args.dry_run {
             surplus.clear();
@@ -160,7 +164,8 @@ impl Run<'_> {
         tally.end()
     }
 
-    /// Waits until the origin has the steps that replace the surplus ones.
+    /// Waits until the origin has the checkpoints that replace the surplus ones, so that the deletes do not leave it
+    /// without any.
     async fn await_uploads(&self, surplus: &Surplus) -> Result<(), ObjectError> {
         let Some(objects) = self.target_namespace() else { return Ok(()) };
         let keys: Vec<String> = surplus.keys().map(ToString::to_string).collect();

@@ -10,11 +10,11 @@ use std::collections::BTreeSet;
 pub(super) struct Plan {
     /// The entries of the source that the destination's listing lacks, and those that failed.
     pub(super) new: Vec<Entry>,
-    /// The entries of the source that the destination has too. Their bytes decide.
+    /// The entries of the source that the destination has too. They are copied only if their bytes differ.
     pub(super) common: Vec<Entry>,
     /// The entries to delete from the destination. Empty if a listing is incomplete.
     pub(super) surplus: Vec<Entry>,
-    /// With `delete`: what is missing from the destination's listing.
+    /// With `delete`: the entries of the destination that could not be listed, each with its failure.
     pub(super) unlisted: Vec<Entry>,
     /// The temporary files of earlier downloads into the destination.
     pub(super) leftovers: Vec<Entry>,

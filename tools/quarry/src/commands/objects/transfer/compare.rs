@@ -49,7 +49,8 @@ pub(in crate::commands::objects) async fn by_record(
     input: &mut Input,
     stat: &ObjectStat,
 ) -> Result<Option<bool>, Failure> {
-    if !input.may_have(stat.length) || input.checksum().zip(stat.checksum).is_some_and(|it| it.0 != it.1) {
+    if !input.may_have(stat.length) || input.checksum().zip(stat.checksum).is_some_and(|(ours, theirs)| ours != theirs)
+    {
         return Ok(Some(false));
     }
     let Some(theirs) = stat.digests.get(DigestKind::Sha256).map(stated) else { return Ok(None) };

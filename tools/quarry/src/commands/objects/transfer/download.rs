@@ -12,7 +12,8 @@ use std::path::Path;
 const RESTARTS_MAX: u32 = 32;
 
 impl Transfers {
-    /// Writes an object to `path`, or to standard output.
+    /// Writes an object to `path`, or to standard output. If the object is replaced meanwhile, the download starts
+    /// over, unless some of its bytes are already visible in the target.
     pub(super) async fn download(
         &self,
         step: Step<'_>,
@@ -31,7 +32,8 @@ impl Transfers {
                 Err(failure) if !is_visible && restarts < RESTARTS_MAX => failure,
                 result => return result,
             };
-            // Another program may have replaced the origin's object, or a put the cluster's.
+            // Another program may have replaced the origin's object, which allows one restart. Where puts overwrite,
+            // each new version allows another.
             let has_changed = failure.code == Code::Conflict && restarts == 0;
             let may_be_overwritten = objects.overwrites() && matches!(failure.code, Code::Conflict | Code::NotFound);
             if !has_changed && !may_be_overwritten {
@@ -74,6 +76,7 @@ impl Transfers {
         }
         // Fetch first, so that an unreadable object does not open a pipe or truncate a device.
         let mut next = input.next().await?;
+        // The markers that name the old file go first, so that old and new files never look like one checkpoint.
         if path.is_some_and(Path::is_file) {
             self.markers.release(step.job).await?;
         }

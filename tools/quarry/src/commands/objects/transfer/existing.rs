@@ -18,6 +18,7 @@ pub(super) async fn confirm(
     let timeout = match wait_origin {
         Some(timeout) => timeout,
         None if !is_uploaded => return Ok(stat),
+        // The journals have the bytes, so the persist only has to start an upload if the origin has lost the object.
         None if is_in_journals => Duration::ZERO,
         None => Options::default().timeout,
     };

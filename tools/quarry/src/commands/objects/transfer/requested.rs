@@ -1,4 +1,7 @@
 //! Decides whether an existing object has the options that a repeated put asks for.
+//!
+//! An object with the same bytes counts as copied only if it also has these options. Otherwise the transfer reports the
+//! difference as a conflict.
 
 use quarry_client::{Metadata, ObjectStat, Objects, UploadMode, UploadState, rules::SAVED_MS};
 use std::time::Duration;
@@ -26,7 +29,7 @@ impl Requested {
         let policy = objects.policy();
         let copies = self.copies.unwrap_or_else(|| objects.info().copies);
         let upload = self.upload.unwrap_or(policy.upload);
-        let holds = self.hold.or(policy.hold).is_some();
+        let wants_hold = self.hold.or(policy.hold).is_some();
         if self.content_type.is_some() && self.content_type != found.content_type {
             return Some("with another content type");
         }
@@ -42,8 +45,9 @@ impl Requested {
             None | Some(UploadState::Uploaded) => None,
             Some(UploadState::Never) if upload != UploadMode::Never => Some("is never uploaded"),
             Some(UploadState::Manual) if upload == UploadMode::Auto && !persists => Some("waits for a persist"),
-            // A put that the origin could not check gets no hold, so the same command may have stored this object.
-            Some(state) if found.hold_left.is_some() != holds && (!holds || state == UploadState::Never) => {
+            // An unwanted hold is always a difference, but a missing one only if the object is never uploaded. A put
+            // that the origin could not check gets no hold, so the same command may have stored this object.
+            Some(state) if found.hold_left.is_some() != wants_hold && (!wants_hold || state == UploadState::Never) => {
                 Some("with another hold")
             }
             _ if found.copies < copies => Some("with fewer copies"),

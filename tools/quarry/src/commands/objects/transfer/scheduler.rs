@@ -1,5 +1,8 @@
 //! Runs the transfers of one command, such as `cp` or `sync`, concurrently, and reports them in order. A signal aborts
 //! the unfinished ones. `upload` and `download` move the bytes.
+//!
+//! Two semaphores admit a transfer. The *window* limits their number, and grows while they end quickly. The *slots*,
+//! which are unrelated to those of a slab, limit their memory.
 
 use super::{
     job::{Blocked, Copied, Job, Step, Target},
@@ -35,8 +38,8 @@ use std::{
 };
 use tokio::{sync::Semaphore, time::Instant};
 
-/// The most transfers at once: enough small ones to fill the batches of all their steps. The others take
-/// [`SLOTS_PER_MIB`] slots per MiB, and at most half of them, which bounds the memory.
+/// The slots that all transfers share. A small transfer takes one, so enough of them run at once to fill the client's
+/// batches. A larger one takes [`SLOTS_PER_MIB`] per MiB, and at most half of all slots.
 const SLOTS: u32 = 256;
 const SLOTS_PER_MIB: u32 = 4;
 /// The transfers at once at the start. Each that ends within [`QUICK`] admits one more, so that a slow cluster or origin
@@ -122,6 +125,8 @@ impl Transfers {
         let window = Semaphore::new(WINDOW_FIRST);
         let (blocked, clear) = blocked.map(|it| (it.jobs, it.clear.shared())).unzip();
         let blocked = blocked.unwrap_or_default();
+        // The blocked jobs, and the markers that name them, run after all others. The first of them runs `clear`, which
+        // deletes what is in their way.
         let late = self.markers.with_markers(blocked.iter().copied());
         let start = async |(index, Job { name, plan })| {
             let cleared = match &clear {

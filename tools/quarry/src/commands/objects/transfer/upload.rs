@@ -1,4 +1,5 @@
-//! Stores a source as an object, unless the object has its bytes.
+//! Stores a source as an object in the cluster, for `Transfers`. With `skip_same`, an existing object with the same
+//! bytes and options counts as copied. "Upload" here is this put, not the later copying to the origin.
 
 use crate::commands::objects::{
     input::{Input, Source},
@@ -17,7 +18,11 @@ use quarry_wire::object::is_content_type;
 use std::sync::atomic::Ordering;
 
 impl Transfers {
-    /// Where puts overwrite, only a source that can be read twice is compared first.
+    /// Stores `input` under `key`.
+    ///
+    /// Where puts overwrite, it first tries a put that replaces nothing, which compares an existing object. Only if
+    /// that differs does it read the source again and replace the object. A source that cannot be read twice is not
+    /// compared.
     pub(super) async fn upload(
         &self,
         step: Step<'_>,
@@ -37,15 +42,16 @@ impl Transfers {
                 Err(failure) if exists && matches!(failure.code, Code::Conflict | Code::Error) => failure,
                 result => return result,
             };
-            // No put replaces another program's object.
-            let own = objects.stat(key).await?.map(|stat| stat.version.map(|_| stat));
+            // An object without a version is another program's, and no put replaces it.
+            let own = objects.stat(key).await?.filter(|stat| stat.version.is_some());
             match own {
-                Some(Some(stat)) if self.dry_run => {
+                Some(stat) if self.dry_run => {
                     return Ok(Copied { bytes: stat.length, stat, source: None, already: false });
                 }
-                Some(Some(_)) => self.markers.release(step.job).await?,
-                _ if self.dry_run => return Err(failure),
-                _ => {}
+                // The markers that name the old object must go before it is replaced.
+                Some(_) => self.markers.release(step.job).await?,
+                None if self.dry_run => return Err(failure),
+                None => {}
             }
             input = self.reopen(step).await?;
         }
@@ -99,7 +105,7 @@ impl Transfers {
             let message = format!("the object {key} exists with the same bytes, but {difference}");
             return Err(exists.about(|_| message));
         }
-        // An outdated marker is never uploaded, and is put again.
+        // A marker that names replaced or deleted objects would never reach the origin, so it is put again.
         if let Some(naming) = step.naming
             && self.markers.is_outdated(objects, &stat, naming).await?
         {
