@@ -7,7 +7,9 @@
 //! | --- | --- |
 //! | `memory` | regions and their endpoints; [`claims`] decides which writer may write which bytes |
 //! | [`journal`] | the pages of durable values on disk |
-//! | `cluster` | registration, heartbeats, keys and calls to the meta nodes |
+//! | `cluster` | what the node knows of the cluster, and its calls to the meta nodes |
+//! | `membership` | registering regions, rotating keys and following the directory |
+//! | `folder` | the data folder's lock, owner and data keys |
 //! | `commit` | confirming written frames and publishing them at their shard |
 //! | `copies` | moving, replenishing and checking copies in memory |
 //! | `durable` | writing, reading and repairing pages; [`offer`] decides what the node reports about them |
@@ -15,7 +17,7 @@
 //! | `staging` | the memory from which clients read pages of journals and origins by RDMA |
 //! | `tier` | `cache` values on a local disk |
 //! | `service` | routing gRPC calls to the components |
-//! | `node` | the data folder and its keys; building, starting and stopping the components |
+//! | `node` | building, starting and stopping the components; heartbeats |
 //!
 //! A component has one main type, whose constructor lists its dependencies.
 

@@ -1,5 +1,9 @@
 //! A node's data keys.
 //!
+//! The store keeps them in one file, each *wrapped* (encrypted) in a master key. The *source* is the operator's file or
+//! command that lists the master keys. Its first key is the current one, and the others only unwrap. The *owner* is the
+//! journal or log whose records the data keys encrypt.
+//!
 //! Keeps *A data key outlives its records*: a key is on disk before anything is encrypted with it, and is destroyed
 //! only when no writer holds it and its owner has no record under it.
 //!
@@ -117,16 +121,17 @@ impl State {
 
     /// Moves on to the source's current key, or changes nothing.
     fn follow(&mut self, masters: &MasterKeys) -> Result<(), KeyError> {
-        let now = self.master.id();
+        let in_use = self.master.id();
         let next = masters.current().id();
-        if next != now {
-            // Older builds did not record what they retired. If a key has moved to the front and the one in use is
-            // gone, an older file is back. A key that was only distributed in advance comes with the one in use.
-            let is_older_file = self.listed.contains(&next) && !listed(masters).contains(&now);
+        if next != in_use {
+            // Older builds did not record the keys that they retired, so `retired` may lack `next`. If `next` was
+            // further down the source's list before, it is either an old key or one that was distributed in advance. In
+            // the latter case the source still lists the key in use. If it does not, an old source is back.
+            let is_older_file = self.listed.contains(&next) && !listed(masters).contains(&in_use);
             if is_older_file || self.retired.contains(&next) {
                 return Err(KeyError::RetiredMasterKey(next));
             }
-            self.retired.push(now);
+            self.retired.push(in_use);
             self.master = masters.current().clone();
         }
         self.listed = listed(masters);

@@ -1,5 +1,7 @@
 //! Encrypts a long sequence of bytes in chunks, so that it is written and read with little memory, from any offset.
 //!
+//! An *envelope* is the output of `DataKey::encrypt`: a ciphertext with its key's ID, salt and tag.
+//!
 //! ```text
 //! stream = magic "QRYCRYP1" ‖ data key id u32 ‖ 16 random bytes ‖ CRC-32C of these ‖ chunks
 //! chunk  = envelope of 64 KiB; the last one is shorter, and may be empty

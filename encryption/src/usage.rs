@@ -1,4 +1,5 @@
-//! How much of a node's folder is under which key.
+//! How much of a node's folder is under which data key. After a rotation, the node rewrites its files under the new
+//! key. This account shows the progress, and which older keys are still needed.
 
 use crate::{DataKeyId, KeyStore};
 use metrics::{Unit, describe_gauge, gauge};

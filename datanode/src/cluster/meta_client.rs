@@ -133,8 +133,8 @@ impl MetaClient {
         self.members.borrow().candidates(&self.configured)
     }
 
-    /// The known members, and the configured addresses that are not known to be retired. A meta node that moved is
-    /// reachable only at its configured address.
+    /// The known members, and the configured addresses that are not known to be retired. The latter are needed because
+    /// a meta node whose address has changed is reachable only at the configured one.
     pub(crate) fn heartbeat_targets(&self) -> BTreeSet<String> {
         let members = self.members.borrow();
         let configured = self.configured.iter().filter(|address| !members.is_retired(address));

@@ -1,4 +1,7 @@
 //! The node's registration with the directory. Region tasks and heartbeats update it; readiness checks watch it.
+//!
+//! A node is *forgotten* once an administrator has removed it and its number is retired. The meta nodes then refuse its
+//! heartbeats, and it must stop serving.
 
 use quarry_wire::ids::RegionIndex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,6 +39,7 @@ impl RegistrationStatus {
 
 /// The reason of a refusal, if all `replies` are refusals and come from a majority of `total` meta nodes.
 fn unopposed_majority<'a>(replies: impl Iterator<Item = &'a Option<String>>, total: usize) -> Option<&'a str> {
+    // A reply of `None` accepts the node. A single one makes the result `None`.
     let reasons: Vec<&str> = replies.map(Option::as_deref).collect::<Option<_>>()?;
     let is_majority = 2 * reasons.len() > total;
     if is_majority { reasons.first().copied() } else { None }

@@ -1,4 +1,8 @@
-//! Collects the holders' attestations of one part of a commit.
+//! Collects the holders' attestations for the coordinator of a commit.
+//!
+//! A commit has one *entry* per written value, and is cut into *parts* that each fit in a Raft command. A holder signs
+//! all the entries that it accepts with one signature. The coordinator then sends entries and signatures to the shard
+//! in a `Publish` call, where each signature must cover exactly the entries of that call.
 
 use super::{
     Coordinator,
@@ -23,6 +27,9 @@ use tonic::Status;
 impl Commit {
     /// Collects the signatures of `signers` over exactly `entries`. A holder that signed a different set must confirm
     /// again, and is excluded if it refuses.
+    ///
+    /// The first `confirmations` were for a part of `requested` entries, in which `members` are the indexes of
+    /// `entries`. Every signer has accepted all of these, so its signature fits if it has accepted no others.
     pub(super) async fn collect_attestations(
         &self,
         signers: &BTreeSet<NodeId>,
@@ -129,7 +136,10 @@ impl Commit {
         let refused: BTreeMap<usize, Option<EntryRefusal>> =
             reply.refused.iter().filter_map(|entry| Some((usize::try_from(*entry).ok()?, None))).collect();
         let in_range = refused.keys().all(|entry| *entry < entries.len());
-        if !in_range || reply.attested.is_empty() != (refused.len() == entries.len()) {
+        // A holder signs unless it refuses every entry.
+        let has_signed = !reply.attested.is_empty();
+        let should_have_signed = refused.len() != entries.len();
+        if !in_range || has_signed != should_have_signed {
             return ConfirmResult::Refused("its reply is inconsistent".to_owned());
         }
         if let Err(why) = self.verify_attestation(holder, &reply.attested, entries.len() - refused.len()) {

@@ -1,6 +1,9 @@
 //! Confirm: checks the entries of a commit against this node's memory and attests the valid ones with one signature
 //! (*No partial copies*).
 //!
+//! An *entry* of a commit names one written value: its slot, key, version, length and CRC. Every holder runs this check
+//! at the coordinator's request.
+//!
 //! An entry is valid if its writer armed the grant in this incarnation, no higher token has claimed its slot, and the
 //! frame header in the slot matches the entry. Invalid entries are reported and do not affect the others.
 //!
@@ -162,7 +165,8 @@ impl Attestor {
             let journaled = Box::pin(timeout_at(deadline, self.journal(slab, checked)));
             checked = match journaled.await {
                 Ok(checked) => checked?,
-                // The commit then gets an outcome, and its writer moves to other holders.
+                // Refuse instead of asking for a retry. The commit then gets an outcome, and its writer turns to other
+                // holders.
                 Err(_) if self.pages.is_disk_hung() => {
                     let refused = (0..entries.len()).map(|index| (index, EntryRefusal::NotJournaled)).collect();
                     Checked { attestations: Vec::new(), refused }
@@ -203,6 +207,7 @@ impl Attestor {
         let pages: Vec<Page> = candidates.iter().map(page_of).collect();
         let synced = self.pages.journal(slab, &pages).await;
         let claim = self.store.lock().confirmable(id, writer)?;
+        // The candidates are the entries that were not refused, in order. Recover their indexes in the batch.
         let indexes: Vec<usize> =
             (0..).filter(|index| !checked.refused.contains_key(index)).take(pages.len()).collect();
         for ((index, attestation), is_synced) in indexes.into_iter().zip(candidates).zip(synced) {

@@ -1,6 +1,8 @@
 //! Commit coordination: collects the holders' confirmations, publishes them at the shard's leader and returns one
 //! outcome per entry (*Idempotent commits*).
 //!
+//! An *entry* names one written value and its slot. A *part* is as many entries as fit in one Raft command.
+//!
 //! Any data node can coordinate, even one that is not a holder. A batch is split before it is confirmed, so that each
 //! signature covers one Raft entry. Holders that refuse or do not reply are excluded.
 //!
@@ -130,6 +132,7 @@ impl Coordinator {
         }
         refusals::check_count(request.entries.len())?;
         let quorum = match self.attestor.armed_grant(grant, writer) {
+            // `least` is the grant's minimum number of copies for a commit.
             Ok(armed) if is_journaled(&armed) => Some(usize::from(armed.least.max(1))),
             // Fail early: every holder and the shard would refuse too.
             Err(refusal @ ConfirmRefusal::Writer { .. }) => return Err(refusals::untrusted(&refusal)),
@@ -185,11 +188,12 @@ fn merge_results(mut results: EntryResults) -> Result<Vec<v1::CommitOutcome>, Re
             Refusal::Indeterminate(_) | Refusal::NotReady(_) | Refusal::NotLeader(_) | Refusal::TooManyRequests(_)
         )
     };
-    let open = results.iter().filter_map(|(_, result)| result.as_ref().err()).find(|refusal| ambiguous(refusal));
-    if let Some(refusal) = open {
-        let all = results.iter().all(|(_, result)| result.as_ref().is_err_and(|other| other == refusal));
+    let first_ambiguous =
+        results.iter().filter_map(|(_, result)| result.as_ref().err()).find(|refusal| ambiguous(refusal));
+    if let Some(refusal) = first_ambiguous {
+        let is_unanimous = results.iter().all(|(_, result)| result.as_ref().is_err_and(|other| other == refusal));
         let why = format!("some entries have no outcome: {refusal}");
-        return Err(if all { refusal.clone() } else { Refusal::Indeterminate(v1::Indeterminate { why }) });
+        return Err(if is_unanimous { refusal.clone() } else { Refusal::Indeterminate(v1::Indeterminate { why }) });
     }
     if let Some((_, Err(first))) = results.first()
         && results.iter().all(|(_, result)| result.is_err())
@@ -265,7 +269,8 @@ impl Commit {
         let mut results = EntryResults::new();
         let mut applied_ms = 0;
         for (signers, members) in groups {
-            // A durable value outlives its frame, so only the shard can tell whether such an entry was committed.
+            // A `cache` entry that no holder signed is rejected here if this node has found it invalid. A durable value
+            // outlives its frame, so only the shard can tell whether an earlier attempt has committed it.
             let members: Vec<usize> = if signers.is_empty() && self.quorum.is_none() {
                 let (invalid, rest): (Vec<usize>, Vec<usize>) =
                     members.into_iter().partition(|entry| final_local_refusal(&confirmations, own, *entry).is_some());

@@ -1,7 +1,8 @@
-//! Batches concurrent publishes to the same meta node into one call.
+//! Batches concurrent publishes to the same meta node into one call. A *publish* is a coordinator's request that a
+//! shard make the confirmed values of a commit visible.
 //!
-//! Each publish keeps its own leader search, retries and deadline ([`crate::cluster::meta_client`]). A call is one attempt for
-//! each publish in it, and a failed call fails them all.
+//! Each publish keeps its own leader search, retries and deadline ([`crate::cluster::meta_client`]). A call is one
+//! attempt for each publish in it, and a failed call fails them all.
 //!
 //! If no call is in flight, a publish is sent immediately. Otherwise it is queued. The queue is sent when it fills a
 //! batch, or when the call in flight ends or becomes late: that call may be blocked on an unrelated publish.

@@ -1,11 +1,13 @@
-//! Durable commits, whose holders confirm at the pace of their disks.
+//! Decides how long the coordinator of a durable commit waits for the holders, which confirm at the pace of their
+//! disks. The quorum here is the grant's minimum number of copies, not a majority of voters. An *entry* of the commit
+//! names one value, and a *part* is as many entries as fit in one Raft command.
 //!
 //! A part is published as soon as enough holders have synced it, so a slow disk is passed over. The other holders join
 //! by a second Publish, or later through their offers.
 //!
-//! A holder that is still syncing reports this, which distinguishes it from a dead one. If the commit needs that holder, the
-//! coordinator waits and finally tells the writer to retry, because the shard would record its refusal permanently.
-//! A holder whose disk hangs refuses instead.
+//! A holder that is still syncing reports this, which distinguishes it from a dead one. If the commit needs that
+//! holder, the coordinator waits and finally tells the writer to retry, because the shard would record its refusal
+//! permanently. A holder whose disk hangs refuses instead.
 
 use super::coordinator::{CONFIRM_MAX, Commit, ConfirmResult, EntryResults, IndexedEntry, not_ready};
 use futures::{FutureExt as _, future::Either};
@@ -53,7 +55,8 @@ impl Commit {
             return not_ready(part, "a needed holder has not synced its journal yet", &confirmations);
         }
         let (results, applied_ms) = self.publish_part(part, confirmations).await;
-        // A lone attestation must not reach the shard before every entry has its recorded outcome.
+        // Late holders are published only if every entry has an outcome (`codes` is `Some`). Otherwise their single
+        // attestation could be the first that the shard sees, and it would refuse the entry for too few copies.
         let codes: Option<Vec<Code>> = results.iter().map(|(_, it)| Some(it.as_ref().ok()?.code())).collect();
         if !pending.is_empty() && codes.is_some_and(|codes| codes.contains(&Code::Committed)) {
             tokio::spawn(in_current_call(self.clone().join_late(pending, entries)));

@@ -57,6 +57,7 @@ impl DamageChecker {
         let index = RegionIndex(report.region);
         let incarnation: Incarnation = required("incarnation", report.incarnation)?.into();
         let key = convert::key(&report.key)?;
+        // The version is only validated here. The shard compares it.
         let _: Version = required("version", report.version.clone())?.try_into()?;
         let regions = self.store.regions();
         let Some(handle) = regions.iter().find(|handle| handle.id.index == index) else {
@@ -119,9 +120,9 @@ impl DamageChecker {
             vec![0; usize::try_from(available).map_or(HEADER_BYTES_MAX, |available| available.min(HEADER_BYTES_MAX))];
         copy_out(offset, &mut head)?;
         let Ok(header) = FrameHeader::read_from(&head) else { return Ok(None) };
-        let begin = header_bytes(header.key.as_bytes().len()) as u64;
+        let payload_start = header_bytes(header.key.as_bytes().len()) as u64;
         // No valid frame is this long, so skip the payload.
-        if header.payload_bytes > EXTENT_BYTES || header.payload_bytes > available.saturating_sub(begin) {
+        if header.payload_bytes > EXTENT_BYTES || header.payload_bytes > available.saturating_sub(payload_start) {
             return Ok(None);
         }
         let mut done = 0;
@@ -132,7 +133,7 @@ impl DamageChecker {
                 return Err(refusals::not_ready("the frame was not read before the deadline", 100));
             }
             let left = usize::try_from(header.payload_bytes - done).map_or(PIECE_BYTES, |left| left.min(PIECE_BYTES));
-            copy_out(offset + begin + done, &mut piece[..left])?;
+            copy_out(offset + payload_start + done, &mut piece[..left])?;
             crc = crc32c::crc32c_append(crc, &piece[..left]);
             done += left as u64;
             yield_now().await;

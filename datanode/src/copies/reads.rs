@@ -1,4 +1,5 @@
-//! Reads pages from the journal and streams or stages them, with an attestation.
+//! Reads pages from the journal for clients, loads, repairs and uploads. A remote caller gets an attestation, and
+//! either a stream of the bytes or a ticket for the staging area.
 //!
 //! A page is read and verified as a whole. Admission control accounts only for the first part of a stream, so this
 //! module charges each page to a budget of its own.
@@ -33,7 +34,7 @@ const BUDGET_BYTES: u32 = 128 << 20;
 
 pub(crate) type PageStream = BoxStream<'static, Result<v1::PagePart, Status>>;
 
-/// The origin of a read.
+/// On whose behalf a page is read. Each kind has its own budget of memory.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Requester {
     /// A client, which can name any page.
@@ -142,6 +143,7 @@ impl PageReader {
         Ok(None)
     }
 
+    /// Tells the shard that a page is missing, unless a client has named it: that page may never have been here.
     fn report_missing(&self, name: &PageName, requester: Requester) {
         if requester == Requester::Cluster {
             self.reporter.missing(name.clone());

@@ -1,4 +1,5 @@
-//! Fetches a page from another holder. The caller checks the payload's CRC.
+//! Fetches a page from another holder's journal, as a stream of parts. Repairs and uploads call it, and check the
+//! payload's CRC themselves.
 
 use crate::{
     calls::refusals,
@@ -63,8 +64,8 @@ pub(crate) struct Incoming<'a> {
 }
 
 impl<'a> Incoming<'a> {
-    /// The caller must have the memory for the page: a stream that waits for it would block the others on its
-    /// connection.
+    /// Requests the page and waits for its first part. The caller must already have the memory for the page, because a
+    /// stream that waited for memory would block the other streams on its connection.
     pub(crate) async fn request(
         peers: &Channels,
         source: NodeId,

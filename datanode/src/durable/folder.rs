@@ -41,6 +41,8 @@ impl OpenFolder {
         let journal = Journal::open_with(&path, config, keys.clone())
             .map_err(|source| DataNodeError::Journal { path, source })?;
         let folder = Self { journal, positions, keys, lock: Some(lock) };
+        // The keys have opened the journal, so they belong to this folder. Only now may their file be repaired, or
+        // wrapped in a new master key.
         let updated = folder.keys.as_deref().map_or(Ok(()), KeyStore::update_file);
         updated
             .map_err(|error| DataNodeError::Encryption { path: node.data_dir.clone(), problem: error.to_string() })?;

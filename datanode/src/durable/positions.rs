@@ -1,4 +1,5 @@
-//! The last position in each shard's history that this node has received. A shard that does not know it was rolled back.
+//! Stores the last history position that each shard has sent this node. The node shows it in its reports and
+//! heartbeats. A shard that does not find the position in its own history has lost changes, as in a rollback.
 //!
 //! ```text
 //! history = magic "QRYH" ‖ version (1) ‖ length-delimited `HistoryPosition` per shard ‖ CRC-32C of all before (4)
@@ -86,7 +87,7 @@ impl Positions {
         self.held.lock().get(&shard.0).cloned()
     }
 
-    /// All positions without their names, for a heartbeat.
+    /// All positions for a heartbeat, without the names of namespaces that they carry.
     pub(crate) fn brief(&self) -> Vec<HistoryPosition> {
         self.held.lock().values().map(|it| HistoryPosition { names: BTreeMap::new(), ..*it }).collect()
     }
@@ -119,6 +120,7 @@ impl Positions {
         let id = key.as_ref().map(|key| key.id());
         let bytes = encode(&self.held.lock(), key.as_deref());
         self.stored.lock().insert(id, bytes.len() as u64);
+        // The old file is under the same key, so it does no harm if a power cut brings it back.
         if self.stored.lock().len() == 1 {
             return disk::replace_lazily(&self.path, &bytes);
         }

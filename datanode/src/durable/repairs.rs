@@ -1,5 +1,8 @@
 //! Repairs: fetches pages from other holders, journals them under new names and offers them.
 //!
+//! A shard's leader sends the request. A page's name includes the grant and slot under which it was written, so each
+//! copy is named after the repair's grant and its index in the request.
+//!
 //! The offer decides whether a copy is still needed, so a repair cannot bring back a deleted value. Each repair grant
 //! is used once, so a repeated request cannot journal a forgotten name again.
 
@@ -177,7 +180,15 @@ impl UsedGrants {
     /// Marks `grant` as used. Returns false if it may have been used before.
     fn insert(&mut self, grant: GrantId) -> bool {
         let used = self.0.entry(grant.shard).or_default();
-        used.insert(grant.sequence) && (used.len() <= GRANTS_KEPT || used.pop_first() != Some(grant.sequence))
+        if !used.insert(grant.sequence) {
+            return false;
+        }
+        if used.len() <= GRANTS_KEPT {
+            return true;
+        }
+        // A grant that is older than all remembered ones may have been used and then dropped from the set.
+        let oldest = used.pop_first();
+        oldest != Some(grant.sequence)
     }
 }
 

@@ -1,5 +1,8 @@
 //! Drives one offer dialogue ([`crate::durable::offer`]) per shard, and routes the journal's events to them.
 //!
+//! A *dialogue* is the state machine that decides which pages to offer or report as lost to a shard, and which to
+//! forget on its orders. This file does the I/O for it.
+//!
 //! The dialogues belong to a *session*, which lasts while all regions keep their recorded incarnations. Events between
 //! two sessions are discarded, because the next session begins with an inventory.
 
@@ -206,6 +209,7 @@ impl Reporter {
             let request = v1::ReportPagesRequest {
                 shard: shard.0,
                 node: self.node.0,
+                // The incarnation of the first region stands for the journal.
                 incarnation: Some(session.scope.incarnations[0].into()),
                 seen: Some(session.seen.into()),
                 sequence: self.sequence.fetch_add(1, Ordering::Relaxed) + 1,
@@ -246,7 +250,7 @@ impl Reporter {
         is_current.then_some((Scope { incarnations, shards }, seen))
     }
 
-    /// Saves a restarted node the wait for its next heartbeat.
+    /// Asks a meta node for the number of shards, so that a restarted node need not wait for its next heartbeat.
     async fn fetch_shard_count(&self) {
         if let Ok(description) = self.cluster.metas().describe(Instant::now() + DESCRIBE_TIMEOUT).await {
             self.cluster.apply_description(description);

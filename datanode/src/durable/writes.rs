@@ -56,6 +56,7 @@ impl PageWriter {
     /// Journals `pages`, whose frame headers were checked. Returns for each page whether it is synced and still held.
     pub(crate) async fn journal(&self, slab: DurableSlab, pages: &[Page]) -> Vec<bool> {
         let ledger = slab.ledger.clone();
+        // The ledger lets only one call journal each slot. A repeated or concurrent call waits for that one's result.
         let chunks = split(pages.iter().filter(|page| ledger.begin(page.name.slot)).cloned());
         if !chunks.is_empty() {
             tokio::spawn(self.clone().write_chunks(Arc::new(slab), chunks));
@@ -96,6 +97,7 @@ impl PageWriter {
         let copy = move || copy_pages(&source, pages, batch);
         let (batch, names) = if bytes <= INLINE_BYTES_MAX { copy() } else { spawn_blocking(copy).await? };
 
+        // The copy ran without the lock, so a newer grant may have taken the slots meanwhile.
         let claim = self.store.lock().confirmable(slab.claim.grant.id, slab.claim.grant.writer);
         if !claim.is_ok_and(|claim| names.iter().all(|name| claim.slot(name.slot).is_ok())) {
             return Err(ChunkError::ClaimLost);

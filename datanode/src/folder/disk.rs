@@ -42,12 +42,13 @@ impl DataDir {
     pub(crate) fn open(folder: &Path, cluster: ClusterUuid, node: NodeId) -> Result<Self, DataNodeError> {
         make_folder(folder)?;
         let lock = lock(&folder.join("lock"))?;
-        let own = claim(folder.join("node"), cluster, node)?;
-        // The journal may be a volume of its own. A shard would order the pages of another cluster forgotten.
+        let own = ensure_owner(folder.join("node"), cluster, node)?;
+        // The journal may be a volume of its own, so it has its own record. If another cluster's journal were mounted
+        // here, the shards would not know its pages, and would order the node to forget them.
         let journal = folder.join(journal::FOLDER);
         make_private_folder(&journal)?;
         quarry_crashsafe::sync_dir(folder).map_err(failed("cannot fsync", folder))?;
-        let owners = [own, claim(journal.join("owner"), cluster, node)?];
+        let owners = [own, ensure_owner(journal.join("owner"), cluster, node)?];
         Ok(Self { _lock: lock, path: folder.to_owned(), owners })
     }
 
@@ -81,7 +82,7 @@ impl DataDir {
 }
 
 /// Writes the owner record at `path`, or checks the existing one.
-fn claim(path: PathBuf, cluster: ClusterUuid, node: NodeId) -> Result<(PathBuf, Owner), DataNodeError> {
+fn ensure_owner(path: PathBuf, cluster: ClusterUuid, node: NodeId) -> Result<(PathBuf, Owner), DataNodeError> {
     let Some(bytes) = read(&path)? else {
         let owner = Owner { storage_version: PLAIN_VERSION, cluster, node };
         replace(&path, &owner.encode(DATA_MAGIC))?;

@@ -1,5 +1,8 @@
 //! Opens the data keys of a folder, and turns encryption on.
 //!
+//! A folder is *marked* as encrypted in its owner records, the small files that name its cluster and node. Encryption
+//! makes the journal's records larger, so it needs room.
+//!
 //! The order is: the check for room, the file `keys`, the mark in the owner records, the first encrypted byte. A
 //! refusal therefore changes nothing, and a marked folder always had its keys.
 

@@ -100,7 +100,7 @@ pub(crate) struct State {
     pub(crate) written_bytes: u64,
     pub(crate) cleaned_bytes: u64,
     pub(crate) syncs: u64,
-    /// Set by the writer. It may lag behind for `write_key`, but for no other key.
+    /// The bytes under each data key, as the writer thread last published them. Only those of `write_key` may lag.
     pub(crate) usage: Usage,
     /// Keeps the key store from destroying the writer's key, also after the writer has stopped.
     pub(crate) write_key: Option<Arc<DataKey>>,
@@ -206,10 +206,10 @@ impl Contents {
     /// [`JournalError::Io`] if the page cannot be read. An unreadable page may be intact, so it is kept. A repeated
     /// device error or a missing file fails the journal instead, which makes the shards replace its copies.
     pub fn read(&self, name: &PageName) -> Result<Option<(Content, Bytes)>> {
-        let mut suspect = None;
+        let mut last_tried = None;
         while let Some(entry) = self.entry(name) {
             // A failure counts the second time at one position: it may be transient, or the page may have moved.
-            let is_repeat = suspect.replace(entry.at) == Some(entry.at);
+            let is_repeat = last_tried.replace(entry.at) == Some(entry.at);
             let file = Kind::Segment.file(entry.at.segment);
             match read_range_mut(&*self.disk, &self.pool, &file, entry.at.offset..entry.payload_end()) {
                 Ok(mut range) => match self.verify(&entry, range.bytes_mut()) {
@@ -217,6 +217,7 @@ impl Contents {
                     None if is_repeat => self.mark_damaged(entry)?,
                     None => {}
                 },
+                // Try again after a first failure, or if cleaning or a forget has changed the entry meanwhile.
                 Err(error) if is_data_loss(&error) && (!is_repeat || self.entry(name).as_ref() != Some(&entry)) => {}
                 Err(error) => {
                     if is_data_loss(&error) {
@@ -282,7 +283,8 @@ impl Contents {
         self.state.lock().index.get(name)
     }
 
-    /// Does nothing if the page has moved or was forgotten, and fails if only its key is missing.
+    /// Lists a page that failed its check as damaged, unless it was relocated or forgotten meanwhile. If the node
+    /// merely lacks the page's data key, this fails instead, because the page may be intact.
     fn mark_damaged(&self, entry: Entry) -> Result<()> {
         let name = entry.page.name.clone();
         let at = entry.at;

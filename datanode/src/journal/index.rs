@@ -1,4 +1,7 @@
 //! The pages that the journal holds, by name and by position. The index has no size limit of its own.
+//!
+//! The journal applies each synced record to it, and saves it in a file, the *checkpoint*. The *live* bytes of a
+//! segment are those of its intact pages, by which cleaning chooses a segment.
 
 use super::format::record::{Layout, Position, Record};
 use quarry_encryption::DataKeyId;
@@ -52,6 +55,7 @@ impl Live {
     }
 }
 
+/// An [`Entry`] without the page's name, which is the key of the map.
 type Held = (Content, Position, Option<DataKeyId>);
 
 /// A name is either intact, damaged or unknown.
@@ -62,6 +66,7 @@ pub(crate) struct Index {
     /// The live bytes of each segment that has any.
     live: BTreeMap<u64, Live>,
     total: Live,
+    /// The size of the plain record headers of all intact pages.
     header_bytes: u64,
     damaged: BTreeMap<PageName, Entry>,
     /// Segments in which damage was found. Cleaning keeps their files as evidence.

@@ -1,5 +1,9 @@
 //! Rebuilds the index from the checkpoint and the segments after it. Recovery only reads.
 //!
+//! The *checkpoint* is the index as it was saved at some position. A *group* is the records of one write and sync, and
+//! a *torn tail* is a last group that a crash has left incomplete. The *salt* is the journal's random number, by which
+//! a scan recognizes its records.
+//!
 //! The sectors of one group reach the disk in any order, so an intact record after a gap does not prove damage. A gap
 //! is damage only if the checkpoint or a later group states that its position was synced. Otherwise it is a torn
 //! tail. Recovery accepts every intact record in both cases: the records of one group are independent of each other.
@@ -142,6 +146,8 @@ impl Recovered {
         Ok(())
     }
 
+    /// Applies a segment's records after the checkpoint to the index, and judges each gap as damage or a torn tail.
+    /// `next` is the next segment with records, whose headers say how far this one was synced.
     fn apply(&mut self, scan: Scan, next: Option<&Scan>) {
         let segment = scan.segment;
         let has_record = scan.has_record();
@@ -182,6 +188,7 @@ impl Recovered {
         self.torn_tail = torn.map(|at| finding(at, "the last write is incomplete".to_owned()));
     }
 
+    /// Reports that the synced bytes of `range` are not intact, and marks the pages in them as damaged.
     fn apply_damage(&mut self, at: Position, range: &Range<u64>, found: Found) {
         #[cfg(feature = "sim")]
         if super::Mutant::ReplayPastDamage.is_active() {
@@ -203,6 +210,8 @@ impl Recovered {
     /// Reports missing and truncated segments. It runs after replay, which empties the segments that were recycled.
     fn check_files(&mut self) {
         let newest = self.listing.newest_segment();
+        // All segments from `first` on must exist, and older ones only if they have live pages. A checkpoint at offset
+        // 0 covers no record of its segment, so that one need not exist.
         let first = self.checkpoint.map_or(newest, |at| at.segment + u64::from(at.offset == 0)).max(1);
         let older: Vec<_> = self.index.live_segments().take_while(|segment| *segment < first).collect();
         for segment in older.into_iter().chain(first..=newest) {

@@ -1,4 +1,5 @@
-//! Looks up the names of namespaces for limited clients, and asks the directory for a new one.
+//! Looks up the name of a namespace, to authorize a client whose credentials are limited to certain names. If the
+//! namespace is too new for this node to know, it polls the directory for a moment.
 
 use super::sync::ClusterSync;
 use crate::calls::refusals::not_ready;

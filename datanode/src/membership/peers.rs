@@ -70,7 +70,7 @@ impl Peers {
         }
     }
 
-    /// Also ends when the peer is forgotten.
+    /// Pings `peer` until it answers, or until the directory no longer lists it.
     async fn ping_until_reachable(&self, peer: NodeId) {
         while let Some(address) = self.cluster.view().address_of(peer) {
             if self.answers(peer, &address).await {
@@ -94,6 +94,7 @@ impl Peers {
             let Ok(link) = self.channels.to(address, Expect::data_node(peer)) else { return false };
             let request = v1::ConfirmRequest { writer: Bytes::from_static(&PADDING), ..Default::default() };
             match timeout_at(deadline, link.call(rpc::confirm(&request), deadline)).await {
+                // An error without a refusal comes from the connection. A refusal is an answer, and a timeout is none.
                 Ok(Err(status)) if Refusal::from_status(&status).is_none() => {}
                 reply => return reply.is_ok(),
             }

@@ -1,5 +1,8 @@
 //! Rotates the node's signing key while all values signed with the old key stay readable.
 //!
+//! A *batch* is a set of attestations under one signature of this node. The shards store the batches, and hand them to
+//! readers.
+//!
 //! The order of the steps matters:
 //!
 //! 1. The directory admits the new certificate before anything is signed under it. Both keys are now trusted.
@@ -94,6 +97,8 @@ impl KeyRotator {
         config::check_certificate(self.node, &key, &certificate.statement)
             .map_err(|(expected, found)| untrusted(format!("the certificate must be {expected}, found {found}")))?;
         let serial = certificate.statement.serial;
+        // An unknown certificate is new, and stays so for the retries of this rotation, although the node knows it by
+        // then.
         if !self.view.knows(serial) {
             change.unfinished.insert(serial);
         }

@@ -131,6 +131,7 @@ impl Registrar {
             if region.rotations.is_requested() {
                 return Some(Cause::Command);
             }
+            // The shared endpoints were closed, usually by another region's rotation, whose cause this one takes over.
             if self.store.lock().record_rail(region.id.index).is_none() {
                 return Some(*self.last_cause.lock());
             }

@@ -52,9 +52,13 @@ impl ClusterSync {
 
     /// Records the shard count of `generation`. Older builds send 0, which is ignored.
     pub(crate) fn see_shard_count(&self, generation: Generation, shards: u32) {
-        self.shard_count.send_if_modified(|known| {
-            let is_current = shards > 0 && known.is_none_or(|(newest, _)| newest <= generation);
-            is_current && known.replace((generation, shards)) != Some((generation, shards))
+        self.shard_count.send_if_modified(|stored| {
+            let is_current = shards > 0 && stored.is_none_or(|(newest, _)| newest <= generation);
+            if !is_current {
+                return false;
+            }
+            let previous = stored.replace((generation, shards));
+            previous != Some((generation, shards))
         });
     }
 
@@ -82,7 +86,7 @@ impl ClusterSync {
                 self.refresh(deadline).await;
                 self.view.verify(signed).map(Verified::into_inner)
             }
-            known => known.map(Verified::into_inner),
+            result => result.map(Verified::into_inner),
         }
     }
 

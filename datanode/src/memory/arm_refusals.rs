@@ -1,4 +1,4 @@
-//! The refusals of `Arm`.
+//! Converts the reasons for which this node cannot arm a grant into the refusals that the caller receives.
 
 use crate::{
     calls::refusals::not_ready,
@@ -38,7 +38,8 @@ pub(crate) fn arm_refusal(error: &ArmError) -> Refusal {
     }
 }
 
-/// The refusal is never terminal: deletes free space, and another node may have room.
+/// Refuses a durable grant for which the journal cannot reserve space. The writer may retry (`terminal` is false),
+/// because deletes free space and another node may have room.
 fn no_journal_space(node: NodeId, needed_bytes: u64, error: &JournalError) -> Refusal {
     let (resource, free_bytes, retry_after_ms) = match error {
         JournalError::NoSpace { free_bytes, .. } => (format!("journal ({node})"), *free_bytes, 100),

@@ -1,5 +1,8 @@
 //! The node's regions, the claims on them, and the endpoints that enforce the claims.
 //!
+//! A *reader* is a region's read key on one rail, with the endpoints that accept it. A *write region* is a slab that is
+//! registered on a lane under a write key. A *ledger* records which slots of a durable slab are in the journal.
+//!
 //! One lock (in `store.rs`) makes each decision atomic with its fence, so a fenced claim is never observed with its
 //! lane still open. Memory is registered outside that lock.
 
@@ -73,7 +76,7 @@ struct ActiveIncarnation {
     epoch: RegionEpoch,
     /// The rail that the epoch's record names.
     record_rail: RailId,
-    /// Between two epochs, that of `record_rail` is missing or closed.
+    /// The reader on each rail. Between two epochs, the reader on `record_rail` is missing or closed.
     readers: BTreeMap<RailId, Arc<Reader>>,
     /// The record of the newest epoch, once the directory has it.
     record: Option<Signed<RegionRecord>>,
@@ -208,8 +211,8 @@ impl Holdings {
 
     /// Ends the current epoch: closes the read endpoints, which ends reads in flight and the other regions' epochs.
     ///
-    /// Returns `None` if the incarnation has ended. Otherwise it returns the old key, and the caller
-    /// retries until [`Holdings::begin_epoch`] succeeds.
+    /// Returns `None` if the incarnation has ended. Otherwise it returns the old read key, which is itself `None` if a
+    /// failed attempt has already closed the readers. The caller retries until [`Holdings::begin_epoch`] succeeds.
     pub(crate) fn end_epoch(&mut self, index: RegionIndex, incarnation: Incarnation) -> Option<Option<u64>> {
         let active = self.regions.get_mut(&index)?.active.as_mut().filter(|it| it.incarnation == incarnation)?;
         active.record = None;
@@ -321,7 +324,7 @@ impl Holdings {
         Ok(self.lanes.opening(lane, grant.id).ok_or(ArmRefusal::LaneClosed { grant: grant.id })?)
     }
 
-    /// Releases the key of a write region, unless its claim was closed while it was being `opened`.
+    /// Returns the write region with its key for the writer, unless the claim was closed while it was being `opened`.
     pub(crate) fn issue(
         &mut self,
         at: NodeTime,

@@ -1,8 +1,10 @@
 //! Lanes: the endpoints through which writers reach this node's memory.
 //!
-//! This module enforces the decisions of [`crate::memory::claims`]. Closing a write region does not stop a write in flight;
-//! only closing the endpoint does (*Fenced writers*). Each lane has its own libfabric domain, because a key is valid on
-//! every endpoint of its domain.
+//! A *write region* is one grant's slab, registered on a lane under a write key of its own.
+//!
+//! This module enforces the decisions of [`crate::memory::claims`]. Closing a write region does not stop a write in
+//! flight; only closing the endpoint does (*Fenced writers*). Each lane has its own libfabric domain, because a key is
+//! valid on every endpoint of its domain.
 //!
 //! An RDMA card takes milliseconds to open an endpoint or to register a slab, so an [`Opening`] does both without the
 //! store's lock. A fence does not wait for it: its key is issued only if the write region is still listed afterwards.
@@ -55,7 +57,7 @@ struct Lane {
 }
 
 impl Lane {
-    /// Returns whether the write region had a key.
+    /// Closes the write region of `grant`. Returns whether it was registered, so that a writer may have its key.
     fn close_write_region(&mut self, grant: GrantId, released: &Released) -> bool {
         let Some(slab) = self.writes.remove(&grant) else { return false };
         let had_key = slab.registration().is_some();
@@ -145,7 +147,8 @@ impl Lanes {
         }
     }
 
-    /// Closes write regions whose writers have stopped using their keys, so that they do not spend their lanes' ports.
+    /// Closes the write regions of drained claims. Their writers no longer use the keys, so unlike `apply`, this does
+    /// not make the lanes' ports spent.
     pub(crate) fn drain(&mut self, claims: &[(LaneId, GrantId)]) {
         for (lane, grant) in claims {
             if let Some(lane) = self.open.get_mut(lane) {

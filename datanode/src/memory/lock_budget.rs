@@ -1,6 +1,7 @@
 //! Fits a data node on an RDMA card into its limit of locked memory.
 //!
-//! The card locks each region for its readers on every rail, each armed slab again for its writer, and the buffers of every endpoint.
+//! The card locks each region for reads on every rail, each armed slab again for its writer, and the buffers of every
+//! endpoint. `node/start.rs` reduces the staging area and the number of lanes if that exceeds `ulimit -l`.
 
 use quarry_fabric::FabricError;
 use quarry_wire::limits::extent_bytes;
@@ -20,6 +21,7 @@ pub(crate) struct LockBudget<'a> {
 impl LockBudget<'_> {
     /// The bytes that the node locks at most with `lanes` lanes on each rail.
     pub(crate) fn peak(&self, lanes: usize) -> u64 {
+        // At worst all memory is armed, which locks every region once more.
         self.idle() + self.region_bytes.iter().sum::<u64>() + self.rails * lanes as u64 * self.endpoint_bytes
     }
 
@@ -46,7 +48,7 @@ impl LockBudget<'_> {
         wanted.min(spare - spare % STAGING_UNIT_BYTES)
     }
 
-    /// The regions, and the endpoint of their readers.
+    /// The bytes that are locked without any writer: on each rail, all regions and one endpoint for reads.
     fn idle(&self) -> u64 {
         self.rails * (self.region_bytes.iter().sum::<u64>() + self.endpoint_bytes)
     }

@@ -1,4 +1,4 @@
-//! Opens the endpoints of lanes and readers, and chooses their ports.
+//! Opens the endpoints through which clients write (lanes) and read (readers) on one rail, and chooses their ports.
 //!
 //! Closing an endpoint fences its peers only as long as no later endpoint accepts their keys (*No repeated keys*).
 //! Random keys ensure that. A card chooses its own, and gives a freed key out again first. There a port is *spent* once
@@ -7,7 +7,8 @@
 //! - A spent port is used again only if no other is free, the oldest first.
 //! - Even then it *cools down*: it stays unused until every client that keeps its deadlines has given up.
 //!
-//! The key cannot be checked instead: it is known only once it is valid, when a late write may already have begun.
+//! It would not help to reject a repeated key. The node learns a key only after the card has made it valid, and by then
+//! a late write may have begun.
 //! `mappings` covers the keys of earlier processes. The model is `tests/models/src/keys.rs`.
 
 use crate::{
@@ -85,6 +86,8 @@ impl Ports {
     /// Opens an endpoint on a port to which no peer has a key. The thread of `stripe` serves it.
     pub(crate) fn open(&self, stripe: usize) -> Result<Arc<Endpoint>, FabricError> {
         let has_range = self.table.lock().range.is_some();
+        // Without a configured range the system chooses. If it keeps choosing spent ports, the loop below takes one
+        // that has cooled down.
         if !has_range {
             self.table.lock().forget_oldest(self.clock.now());
             for _ in 0..SYSTEM_CHOICES_MAX {
@@ -172,14 +175,14 @@ impl Table {
         }
     }
 
-    fn explain(&self, at: NodeTime, foreign: usize) -> String {
+    fn explain(&self, at: NodeTime, used_by_others: usize) -> String {
         let cooling_down =
             self.spent.keys().filter(|port| self.is_cooling_down(at, **port) && !self.is_open(**port)).count();
         let cooling_down = format!("{cooling_down} rest for up to {} s after an unfinished write", COOLDOWN.as_secs());
         let Some(range) = self.range else { return format!("of the ports that the system chooses, {cooling_down}") };
         let own = self.endpoints.keys().filter(|port| self.is_open(**port)).count();
         format!(
-            "of fabric.ports = \"{range}\", this node uses {own}, other sockets use {foreign}, and {cooling_down}; widen the range"
+            "of fabric.ports = \"{range}\", this node uses {own}, other sockets use {used_by_others}, and {cooling_down}; widen the range"
         )
     }
 }

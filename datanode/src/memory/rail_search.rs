@@ -47,6 +47,7 @@ impl RailSearch {
             return Ok(Self::Bound(provider(None)?, config.fabric_bind));
         }
         let mut names = config.rails.clone();
+        // 127.0.0.1 is the default of `fabric.bind`, and gives way to the named rails. Any other address is rail 0.
         if config.fabric_bind != Ipv4Addr::LOCALHOST {
             names.insert(0, config.fabric_bind.into());
         }

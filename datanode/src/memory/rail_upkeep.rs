@@ -33,6 +33,7 @@ pub(crate) async fn run(store: Arc<Store>, probe_memory: Option<Arc<Memory>>) {
         let refreshing = Arc::clone(&store);
         let has_closed_readers = spawn_blocking(move || refreshing.rails().refresh()).await.unwrap_or(false);
         if has_closed_readers {
+            // A rail has changed its address. The regions whose records name it must begin new epochs.
             store.wake_regions();
         }
     }
@@ -57,10 +58,11 @@ async fn keep_open(store: Arc<Store>, rail: RailId, probe_memory: Arc<Memory>) {
     }
 }
 
+/// Makes one attempt to open what the rail lacks. A node that is shutting down opens no probe target. Blocks.
 fn open(store: &Store, id: RailId, probe_memory: &Arc<Memory>) -> Result<(), FabricError> {
     store.join_epochs(id)?;
     match store.rails().get(id) {
-        Some(rail) if !store.is_draining() => rail.open_probe_target(probe_memory),
+        Some(rail) if !store.is_stopping() => rail.open_probe_target(probe_memory),
         _ => Ok(()),
     }
 }

@@ -177,6 +177,7 @@ impl Rails {
         }
         rails.refresh();
         // A trial endpoint makes a wrong setting fail the start. The registration of a region would retry forever.
+        // A node with several rails skips those without a link, so that it can start on the others.
         for (_, rail) in rails.iter().filter(|(_, rail)| !rails.are_several() || !rail.is_down()) {
             if rail.provider().is_card() || config.fabric_ports.is_some() {
                 rail.ports.open(0)?.close();
@@ -226,16 +227,20 @@ impl Rails {
         self.providers.iter().filter(|provider| provider.is_card())
     }
 
-    /// Whether memory is registered as slowly as on a card, and under keys that may repeat.
+    /// Whether a rail uses an RDMA card, or a fake of one. A card registers memory slowly, and chooses keys that may
+    /// repeat.
     pub(crate) fn has_card(&self) -> bool {
         self.providers.iter().any(Provider::chooses_keys)
     }
 
-    /// The first of `wanted` that has a link, or else the first that exists. If none does, any rail will do.
+    /// Chooses a rail for a client that prefers the numbers `wanted`, in that order. Takes the first that has a link,
+    /// or else the first that exists. If none exists, it chooses among all rails in the same way.
     pub(crate) fn choose(&self, wanted: &[u32]) -> RailId {
-        let known = wanted.iter().take(RAILS_MAX).filter_map(|id| Some((RailId(*id), self.get(RailId(*id))?)));
+        let existing = wanted.iter().take(RAILS_MAX).filter_map(|id| Some((RailId(*id), self.get(RailId(*id))?)));
         let is_down = |(_, rail): &(RailId, &Rail)| rail.is_down();
-        known.min_by_key(is_down).or_else(|| self.iter().min_by_key(is_down)).map_or(RailId::FIRST, |(id, _)| id)
+        // `false` is less than `true`, and `min_by_key` returns the first of equal elements.
+        let best = existing.min_by_key(is_down).or_else(|| self.iter().min_by_key(is_down));
+        best.map_or(RailId::FIRST, |(id, _)| id)
     }
 
     /// Records a client's report that the rails with the numbers `failed` move no data.
@@ -270,7 +275,7 @@ impl Rails {
             });
             match former {
                 None => self.add(new),
-                // The interface has only lost its IPv4 address.
+                // The search finds the IPv6 address only because the IPv4 address is gone. The rail waits for that.
                 Some((_, rail)) if rail.ports.ip().is_ipv4() && new.ip.is_ipv6() => {}
                 Some((id, rail)) => {
                     let interface = new.interface.as_deref();

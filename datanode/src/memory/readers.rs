@@ -1,4 +1,8 @@
-//! Readers: the keys with which peers read the regions, and the endpoints that all regions share.
+//! The endpoints and keys through which peers read the regions. `Store` opens them when an epoch begins.
+//!
+//! A *reader* is one region's read key on one rail during one epoch. A *gate* is the set of endpoints, one per stripe,
+//! that all readers of a rail share. An RDMA card chooses keys itself and may repeat one, which would make an ended
+//! epoch's key valid again. A gate therefore remembers the keys of its port, and changes the port on a repeat.
 //!
 //! Ending an epoch closes its endpoints as well as its key. Closing only the registration would refuse new reads, but a
 //! read in flight would continue and return newer contents (*Epochs are monotonic*). The epochs of all regions on those
@@ -105,13 +109,13 @@ impl Readers {
 
 impl Gate {
     /// Opens as many stripes as `previous` had. Uses their ports if they are free, so that a read with a previous key
-    /// is refused at once.
+    /// is refused at once. The first stripe takes a new port if its old one has had too many keys, or a repeated one.
     fn open(ports: &Arc<Ports>, previous: Option<&Self>) -> Result<Self, FabricError> {
         // This waits until the previous gate has closed completely.
         let stripes = previous.map(|it| it.further.lock().clone()).unwrap_or_default();
         let keys = previous.map(|it| &it.previous_keys | &*it.keys.lock()).unwrap_or_default();
-        let stays = |it: &&Self| keys.len() < KEYS_PER_PORT_MAX && !it.has_repeated.load(Ordering::Acquire);
-        let first = open_endpoint(ports, 0, previous.filter(stays).map(|it| &*it.first))?;
+        let keeps_port = |it: &&Self| keys.len() < KEYS_PER_PORT_MAX && !it.has_repeated.load(Ordering::Acquire);
+        let first = open_endpoint(ports, 0, previous.filter(keeps_port).map(|it| &*it.first))?;
         let has_moved = previous.is_none_or(|it| it.first.address().port() != first.address().port());
         let further = (1..).zip(stripes).map_while(|(stripe, old)| open_endpoint(ports, stripe, Some(&old)).ok());
         Ok(Self {

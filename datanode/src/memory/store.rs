@@ -1,5 +1,8 @@
 //! The node's memory as shared state: the lock around [`Holdings`], and the registration of its regions.
 //!
+//! A *reader* is a region's read key on one rail, with the endpoints that accept it. A *write region* is a slab that is
+//! registered on a lane. To *void* an incarnation is to end it and close both.
+//!
 //! The store makes no network calls. It wakes the task of a region (`regions`) when the region needs a new incarnation
 //! or read key. The holdings lock is never held across an `await` or while the registration is updated.
 //! Nor is it held while a slab or a region is registered or released, which takes a card milliseconds to seconds.
@@ -56,7 +59,7 @@ pub(crate) struct Store {
     regions: Vec<RegionHandle>,
     registration: watch::Sender<RegistrationStatus>,
     /// Set once, when the node begins to stop.
-    draining: AtomicBool,
+    stopping: AtomicBool,
 }
 
 /// The part of a region that is accessible without the holdings lock.
@@ -102,7 +105,7 @@ impl Store {
             clock: Clock::start(),
             regions,
             registration: watch::Sender::default(),
-            draining: AtomicBool::new(false),
+            stopping: AtomicBool::new(false),
         }
     }
 
@@ -140,7 +143,7 @@ impl Store {
         writes: Writes,
     ) -> Result<(), ConfirmRefusal> {
         self.lock().close(self.now(), grant, writer, writes)?;
-        self.registering(|| ()).await;
+        self.release_unused().await;
         Ok(())
     }
 
@@ -256,7 +259,8 @@ impl Store {
         self.epochs.subscribe()
     }
 
-    /// Runs `work`, which registers memory, on a blocking thread. With sockets it takes less time than that detour.
+    /// Runs `work`, which registers memory. A card needs a blocking thread for that. Over TCP it is fast, and runs
+    /// here.
     ///
     /// Unused registrations are released first, because they count against the limit of locked memory.
     async fn registering<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
@@ -276,6 +280,11 @@ impl Store {
         }
     }
 
+    /// Gives the registrations of closed claims and lanes back to the card.
+    async fn release_unused(&self) {
+        self.registering(|| ()).await;
+    }
+
     pub(crate) fn regions(&self) -> &[RegionHandle] {
         &self.regions
     }
@@ -285,13 +294,13 @@ impl Store {
     }
 
     /// Whether the node is stopping and must refuse new grants.
-    pub(crate) fn is_draining(&self) -> bool {
-        self.draining.load(Ordering::Acquire)
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.stopping.load(Ordering::Acquire)
     }
 
     /// Refuses new work once the node is stopping.
     pub(crate) fn check_running(&self) -> Result<(), Refusal> {
-        if self.is_draining() { Err(refusals::not_ready("the node is stopping", 1_000)) } else { Ok(()) }
+        if self.is_stopping() { Err(refusals::not_ready("the node is stopping", 1_000)) } else { Ok(()) }
     }
 
     /// The incarnation of the first region, which stands for the journal in the node's statements.
@@ -300,8 +309,8 @@ impl Store {
         current.ok_or_else(|| refusals::not_ready("the node is not registered yet", 100))
     }
 
-    pub(crate) fn start_draining(&self) {
-        self.draining.store(true, Ordering::Release);
+    pub(crate) fn begin_stop(&self) {
+        self.stopping.store(true, Ordering::Release);
     }
 
     /// Ends every incarnation and closes its endpoints, without waking the region tasks.
@@ -359,7 +368,7 @@ impl Store {
             tracing::info!(region = %handle.id, why = request.why, "read key rotation requested");
             done.push((handle.id, handle.rotations.request()));
         }
-        // Only now, so that all requests share one closing of the endpoints.
+        // Wake the tasks only after all requests are queued, so that the shared endpoints close only once.
         self.wake_regions();
         let mut regions = Vec::with_capacity(done.len());
         for (region, done) in done {
@@ -386,7 +395,7 @@ impl Store {
         loop {
             ticks.tick().await;
             self.holdings.lock().expire(self.clock.now());
-            self.registering(|| ()).await;
+            self.release_unused().await;
         }
     }
 }

@@ -95,7 +95,7 @@ impl DataNode {
         Err(DataNodeError::NotReady { ready: registration.recorded.len(), regions, last: registration.last })
     }
 
-    /// Waits until the cluster has forgotten this node, and returns the reason. The node is then permanently unusable
+    /// Waits until the cluster has retired this node's number, and returns the reason. The node is then unusable
     /// and should be stopped. A grace period lets other meta nodes contradict the report first.
     pub async fn forgotten(&self) -> String {
         const SENDER_ALIVE: &str = "the node keeps the sending half";
@@ -115,7 +115,7 @@ impl DataNode {
     /// Refuses new grants, lets the disk tier write what is only in memory, waits up to 5 s for calls in flight,
     /// deregisters, and closes every endpoint and the journal.
     pub async fn shutdown(mut self) {
-        self.store.start_draining();
+        self.store.begin_stop();
         if let Some(tier) = &self.heartbeats.tier {
             tier.write_before_stop().await;
         }
@@ -141,7 +141,7 @@ impl DataNode {
 
 impl Drop for DataNode {
     fn drop(&mut self) {
-        self.store.start_draining();
+        self.store.begin_stop();
         self.stop.cancel();
         // The server exits on its own. It accepts no new connections, and calls on open ones find no claims.
         self.drain.cancel();

@@ -1,6 +1,9 @@
 //! Heartbeats to every meta node, with the journal's status. Replies list this node's ended incarnations, the
 //! directory's changes and the shards that expect a page report. A node that stops in order deregisters instead of
 //! falling silent.
+//!
+//! A node is *forgotten* once an administrator has removed it and its number is retired. It learns that from the
+//! refusals of its heartbeats.
 
 use crate::{
     durable::{reporter::Reporter, upkeep},
@@ -27,6 +30,15 @@ use tonic::{Code, Status};
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a stopping node tries to deregister. It covers one election.
 const DEREGISTER_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// What one heartbeat has shown about this node's membership.
+enum Membership {
+    /// The meta node gave no usable reply.
+    Unknown,
+    Accepted,
+    /// The node's number is retired, for this reason.
+    Forgotten(String),
+}
 
 /// Reports this node's incarnations to the meta nodes and applies their replies.
 pub(crate) struct Heartbeats {
@@ -96,7 +108,7 @@ impl Heartbeats {
             let call = rpc::deregister(&request);
             Box::pin(async move {
                 match metas.call_at(&address, call, deadline).await {
-                    // An older build waits for the silence instead.
+                    // An older meta node lacks this call, and notices the stop by the missing heartbeats.
                     Err(status) if status.code() == Code::Unimplemented => Ok(()),
                     reply => reply.map(drop),
                 }
@@ -154,25 +166,25 @@ impl Heartbeats {
         let reply = timeout_at(deadline, call).await;
         let reply = reply.unwrap_or_else(|_| Err(Status::deadline_exceeded("no reply in time")));
         if let Err(error) = &reply {
-            let report = match Refusal::from_status(error) {
-                Some(Refusal::NodeRefused(it)) if it.reason() == Reason::Retired => Some(Some(it.why)),
-                _ => None,
+            let membership = match Refusal::from_status(error) {
+                Some(Refusal::NodeRefused(it)) if it.reason() == Reason::Retired => Membership::Forgotten(it.why),
+                _ => Membership::Unknown,
             };
-            if report.is_some() {
+            if matches!(membership, Membership::Forgotten(_)) {
                 self.learn_members(address).await;
             }
-            self.record_reply(address, report);
+            self.record_reply(address, membership);
         }
         let reply = reply?;
         if !self.cluster.see_generation(Generation(reply.generation)) {
             // This meta node missed a restore, so its reply describes memory that was voided.
-            self.record_reply(address, None);
+            self.record_reply(address, Membership::Unknown);
             return Err(Status::failed_precondition(format!(
                 "the meta node is in stale generation {}",
                 reply.generation
             )));
         }
-        self.record_reply(address, Some(None));
+        self.record_reply(address, Membership::Accepted);
         self.cluster.metas().learn_leaders(&reply.groups);
         if let Some(tier) = &self.tier {
             tier.record_reply(&reply);
@@ -207,17 +219,16 @@ impl Heartbeats {
 
     /// Records whether a meta node considers this node forgotten. A forgotten node must stop serving, and may have
     /// missed being declared dead.
-    ///
-    /// `report` is `None` without a usable reply, `Some(None)` if accepted, and `Some(Some(reason))` if forgotten.
-    fn record_reply(&self, address: &str, report: Option<Option<String>>) {
+    fn record_reply(&self, address: &str, membership: Membership) {
         let heartbeat_targets = self.cluster.metas().heartbeat_targets();
         let members = self.cluster.metas().members();
         self.store.registration().send_if_modified(|registration| {
             let before = registration.forgotten().map(str::to_owned);
             registration.meta_replies.retain(|address, _| heartbeat_targets.contains(address));
-            match report {
-                Some(retired) => registration.meta_replies.insert(address.to_owned(), retired),
-                None => registration.meta_replies.remove(address),
+            match membership {
+                Membership::Accepted => registration.meta_replies.insert(address.to_owned(), None),
+                Membership::Forgotten(why) => registration.meta_replies.insert(address.to_owned(), Some(why)),
+                Membership::Unknown => registration.meta_replies.remove(address),
             };
             registration.metas_polled = heartbeat_targets.len();
             registration.members = members;

@@ -247,17 +247,20 @@ impl Prepared {
             staging_bytes = staging_on_card(&budget, limit, config.lanes_max, staging_bytes);
             config.lanes_max = lanes_on_card(&budget, limit, config.lanes_max)?;
         }
+        // The regions come first, then the staging area and the memory that clients write to probe a rail, if any.
         let probe_bytes = if config.rails.is_empty() { 0 } else { rail_upkeep::PROBE_TARGET_BYTES };
         let optional = [staging_bytes, probe_bytes].into_iter().filter(|bytes| *bytes > 0);
         let sizes = config.region_bytes.iter().copied().chain(optional);
         let sizes: Vec<usize> = sizes.map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX)).collect();
+        // A card may repeat the keys of an earlier process, so the memory must lie at addresses which that one did not
+        // use.
         let mut memories = if rails.has_card() {
             mappings::allocate(&config.data_dir, &sizes)?
         } else {
             sizes.into_iter().map(Memory::allocate).collect::<Result<_, _>>()?
         };
-        let probe_memory = memories.pop_if(|_| probe_bytes > 0);
-        let staging = memories.pop_if(|_| staging_bytes > 0);
+        let probe_memory = if probe_bytes > 0 { memories.pop() } else { None };
+        let staging = if staging_bytes > 0 { memories.pop() } else { None };
         if config.populate {
             memories.iter().try_for_each(|memory| memory.populate())?;
         }

@@ -1,4 +1,5 @@
-//! `FindAbsent`: checks the keys of many puts in the origin.
+//! Serves `FindAbsent`, which finds out for many puts at once that their keys are still free in the origin. In the
+//! reply, false means that the key exists, or that only a HEAD can tell.
 //!
 //! The keys of a folder are neighbours, so in a cloud one page of a listing usually covers them all.
 
@@ -33,7 +34,7 @@ pub(crate) async fn find(
     let origin = namespace.client.get(deadline).await?;
     check_writable(&namespace, origin, deadline).await?;
     let kind = namespace.client.kind();
-    // A folder's listing reads the whole directory.
+    // An origin in a file system gets one HEAD per key, because its listing would read the whole directory.
     let absent = if kind == OriginKind::Folder {
         let heads: Vec<_> = keys.iter().map(|key| send(Operation::Head, deadline, origin.head(key))).collect();
         try_join_all(heads).await?.iter().map(|head| head.object.is_none()).collect()
@@ -48,7 +49,8 @@ pub(crate) async fn find(
     Ok(v1::FindAbsentReply { failure: None, absent })
 }
 
-/// The common prefix of `keys`, and a name just before the first of them. That is empty if the prefix implies it.
+/// Returns the prefix to list, which all `keys` share, and the name to list after, which sorts just before the first
+/// key. The name is empty if it would skip nothing under the prefix.
 fn bounds(keys: &[ObjectKey]) -> (&str, &str) {
     let names = || keys.iter().map(ObjectKey::as_str);
     let first = names().min().unwrap_or_default();
@@ -59,7 +61,7 @@ fn bounds(keys: &[ObjectKey]) -> (&str, &str) {
     (prefix, if after.len() > prefix.len() { after } else { "" })
 }
 
-/// Whether a page that starts before `key` shows that it does not exist.
+/// Whether a listing that starts before `key` reaches beyond it without naming it, even among the names left out.
 fn is_absent(listing: &Listing, key: &ObjectKey) -> bool {
     let is_covered = listing.resume.is_none() || listing.entries.last().is_some_and(|last| last.key > *key);
     is_covered

@@ -1,4 +1,8 @@
 //! Inspects folder origins for the meta nodes, and applies what they expect of each.
+//!
+//! All data nodes must see the same folder, so it carries an *identity*, which tells it from a wrong or missing mount.
+//! The meta nodes send the identity to expect, or a *doubt*: a reason why the folder must not be used. With neither,
+//! any folder will do.
 
 use super::failure;
 use crate::calls::refusals;

@@ -1,4 +1,5 @@
-//! Conversions between the service's messages and the types of `quarry-origin`.
+//! Conversions between the messages of the gRPC service `Origins` and the types of `quarry-origin`. A *target*
+//! describes the object that an upload writes. In the messages, 0 or an empty field means none.
 
 use super::{failure, read_through::metadata::MissMark};
 use bytes::Bytes;
@@ -59,6 +60,7 @@ pub(crate) fn text<'a>(field: &str, bytes: &'a [u8]) -> Result<&'a str, Refusal>
     str::from_utf8(bytes).map_err(|error| Refusal::malformed(field, "UTF-8 text", error))
 }
 
+/// Parses the shard's count of deletes at a caller's miss, which decides whether a cached HEAD may answer it.
 pub(crate) fn mark(mark: Option<v1::MissMark>) -> Result<MissMark, Refusal> {
     let mark = required("mark", mark)?;
     Ok(MissMark { shard: ShardId(mark.shard), deletes: mark.deletes.unwrap_or_default().into(), tag: mark.tag })

@@ -154,7 +154,8 @@ impl Namespaces {
         client.get(deadline).await.cloned()
     }
 
-    /// Learns what to expect in folders from the first meta node that replies. None may have called since the start.
+    /// Learns the expected identities of folder origins from the first meta node that replies. The meta nodes also send
+    /// them on their own, but may not have done so since this node started.
     async fn fetch_folders(&self, deadline: Instant) {
         let addresses = self.cluster.metas().heartbeat_targets();
         let mut replies: FuturesUnordered<_> = addresses.iter().map(|it| self.describe(it, deadline)).collect();
@@ -209,10 +210,13 @@ impl Namespaces {
         false
     }
 
+    /// Returns `None` if the namespace is not known yet, and `Some(None)` if it is known to have no origin.
     fn lookup(&self, scope: Scope) -> Option<Option<Arc<Namespace>>> {
         self.known.lock().get(&scope).cloned()
     }
 
+    /// Fetches policies until the namespace is known, or a fetch that began after this call has ended without it.
+    /// Returns `None` if the namespace has no origin.
     async fn discover(&self, scope: Scope) -> Result<Option<Arc<Namespace>>, Refusal> {
         let called = Instant::now();
         let mut fetched = self.fetched.lock().await;
@@ -225,6 +229,7 @@ impl Namespaces {
                 Some(Some(error)) => {
                     return Err(refusals::not_ready(&format!("cannot fetch the namespace's policy: {error}"), 100));
                 }
+                // All meta nodes have replied, and none knows the namespace.
                 Some(None) => {
                     return Err(Refusal::UnknownNamespace(v1::UnknownNamespace { id: scope.1.0, name: String::new() }));
                 }
@@ -257,6 +262,7 @@ impl Namespaces {
         reply.map_err(|status| format!("{address}: {}", status.message()))
     }
 
+    /// Stores the policies of a reply. A namespace whose policy is unchanged keeps its clients and limits.
     fn learn(&self, generation: Generation, reply: v1::DescribeObjectsReply) -> Result<(), String> {
         if generation != self.cluster.view().generation() {
             return Err("the cluster was restored".to_owned());

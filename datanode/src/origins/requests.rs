@@ -96,6 +96,7 @@ pub(crate) async fn check(
     Ok(v1::CheckOriginReply { steps: steps.collect() })
 }
 
+/// Tests whether the origin refuses a conditional create of an object that exists.
 pub(crate) async fn check_create_once(
     namespaces: &Namespaces,
     request: v1::CheckCreateOnceRequest,
@@ -108,6 +109,7 @@ pub(crate) async fn check_create_once(
     Ok(v1::CheckCreateOnceReply { failure: None, passed: send(Operation::Check, deadline, check).await? })
 }
 
+/// Begins a multipart upload. If the request already has an upload ID, lists the parts that the origin has of it.
 pub(crate) async fn begin(
     namespaces: &Namespaces,
     request: v1::BeginUploadRequest,
@@ -176,7 +178,8 @@ async fn origin_of(
     Ok(Arc::clone(namespaces.get(id, deadline).await?.client.get(deadline).await?))
 }
 
-/// The leader takes a refused call for an unanswered request, and would wait until it cannot take effect.
+/// Reports a failure before the request was sent as a definite outcome. If the node refused the call instead, the
+/// leader would assume that the request may be under way, and wait for its request lease to end.
 pub(super) fn not_sent(failure: OriginCallError) -> Change {
     Change::Failed(match failure {
         OriginCallError::Origin(error) => error,
@@ -184,6 +187,7 @@ pub(super) fn not_sent(failure: OriginCallError) -> Change {
     })
 }
 
+/// Runs a request that changes the origin. After a timeout it counts as unanswered, because it may still take effect.
 async fn change(operation: Operation, deadline: Instant, request: BoxFuture<'_, Change>) -> Change {
     let change = timeout_at(deadline, request).await.unwrap_or_else(|_| Change::Unanswered(timed_out()));
     match &change {

@@ -1,4 +1,5 @@
-//! Readiness and status queries for the process that runs a data node.
+//! Readiness and status queries for the process that runs a data node. *Probe* is meant as in a health check here, and
+//! has nothing to do with the probes of paths.
 
 use crate::{
     cluster::{identity::Identity, view::NodeView},
@@ -46,8 +47,8 @@ impl DataProbe {
         Self(Arc::new(Sources { identity, store, journal, view, trust, counters, encryption }))
     }
 
-    /// Checks that the TLS and signing certificates are valid, every region is registered, a rail has a link, and the node is neither
-    /// forgotten nor stopping.
+    /// Checks that the TLS and signing certificates are valid, every region is registered, a rail has a link, and the
+    /// node is neither removed from the cluster (*forgotten*) nor shutting down.
     ///
     /// # Errors
     /// A message that explains why the node is not ready.
@@ -57,7 +58,7 @@ impl DataProbe {
         if let Some(forgotten) = registration.forgotten() {
             return Err(forgotten.to_owned());
         }
-        if self.0.store.is_draining() {
+        if self.0.store.is_stopping() {
             return Err("the node is draining".to_owned());
         }
         if let Some(serial) = self.0.view.revoked() {

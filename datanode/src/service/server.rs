@@ -223,6 +223,7 @@ impl DataNode for Service {
         caller.is_writer(writer, "Close")?;
         let writes = match caller {
             _ if !request.drained => Writes::Unfinished,
+            // A client that is limited to some namespaces must not reach others by lying about its writes.
             Caller::Known(identity) if identity.is_limited() => Writes::Doubted,
             _ => Writes::Drained,
         };

@@ -208,7 +208,8 @@ impl ReadPlan {
             return None;
         };
         metrics::offered(self.wanted().len());
-        // The reader counts from sending, so a slow disk or origin would otherwise use up the duration.
+        // The client counts the duration from when it sent the request. Add the time that has passed here, or a slow
+        // disk or origin would use it up.
         let duration = held.issued - self.received + TICKET_DURATION;
         Some(v1::StagedPage {
             ticket: held.ticket.0,

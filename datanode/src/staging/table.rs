@@ -37,7 +37,8 @@ pub(crate) struct BufferTable<K> {
     pages: BTreeMap<K, Placed>,
     /// The offset of each ticket's buffer, and the end of its quarantine.
     tickets: BTreeMap<Ticket, (usize, Instant)>,
-    ends: BTreeSet<(Instant, Ticket)>,
+    /// The same tickets, in the order in which they expire.
+    tickets_by_end: BTreeSet<(Instant, Ticket)>,
 }
 
 struct Buffer<K> {
@@ -56,11 +57,12 @@ impl<K: Ord + Clone> BufferTable<K> {
             buffers: BTreeMap::new(),
             pages: BTreeMap::new(),
             tickets: BTreeMap::new(),
-            ends: BTreeSet::new(),
+            tickets_by_end: BTreeSet::new(),
         }
     }
 
-    /// Allocates a buffer, which the caller must fill and [publish](Self::publish). `None` if held buffers leave no room.
+    /// Allocates a buffer, which the caller must fill and [publish](Self::publish). `None` if held buffers leave no
+    /// room.
     pub(crate) fn reserve(&mut self, now: Instant, bytes: usize) -> Option<usize> {
         self.expire(now);
         let bytes = bytes.max(1).next_multiple_of(ALIGN_BYTES);
@@ -96,14 +98,14 @@ impl<K: Ord + Clone> BufferTable<K> {
         let end = now + TICKET_DURATION + QUARANTINE;
         self.buffer(placed.offset).holds += 1;
         self.tickets.insert(ticket, (placed.offset, end));
-        self.ends.insert((end, ticket));
+        self.tickets_by_end.insert((end, ticket));
         Some(placed)
     }
 
     /// Ends a ticket. Idempotent.
     pub(crate) fn release(&mut self, ticket: Ticket) {
         if let Some((offset, end)) = self.tickets.remove(&ticket) {
-            self.ends.remove(&(end, ticket));
+            self.tickets_by_end.remove(&(end, ticket));
             self.buffer(offset).holds -= 1;
         }
     }
@@ -116,7 +118,7 @@ impl<K: Ord + Clone> BufferTable<K> {
     }
 
     fn expire(&mut self, now: Instant) {
-        while let Some(&(_, ticket)) = self.ends.first().filter(|(end, _)| *end <= now) {
+        while let Some(&(_, ticket)) = self.tickets_by_end.first().filter(|(end, _)| *end <= now) {
             self.release(ticket);
         }
     }

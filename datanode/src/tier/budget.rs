@@ -1,8 +1,11 @@
 //! The disk tier's write limit. `writes` asks it how much a namespace may write. It uses no I/O and no clock.
 //!
-//! The budget is a token bucket of bytes. Drives are rated by their writes per day, so unused bytes are saved, up to
-//! the size of the ring. The bucket is refilled once per period, at the same wall time on every node. The blocks of a
-//! prompt lie on many nodes, which thus write whole prompts together, instead of a useless part of each.
+//! The budget is a token bucket of bytes. Drives are rated by their writes per day, so unused bytes are saved, up to a
+//! cap (see `Budget::new`).
+//!
+//! The bucket is refilled every ten minutes, at the same wall time on every node. That matters because the blocks of a
+//! prompt lie on many nodes. If those were out of budget at different times, every prompt would have a gap on disk,
+//! which makes it useless. This way, they all write the same prompts and skip the same prompts.
 //!
 //! Any namespace may spend the balance. Once that is used up, a namespace that has had less than an equal share of a
 //! refill borrows the difference from the next one. A busy namespace thus gets all that the others do not want, and
@@ -30,11 +33,15 @@ pub(super) struct Budget {
 
 #[expect(clippy::cast_possible_truncation, reason = "fractions of a byte do not matter, and a debt becomes 0")]
 impl Budget {
-    /// Creates a full budget. `now` is in seconds of wall time.
+    /// Creates a full budget for a ring of `size_bytes`, which may be overwritten `writes_per_day` times a day. A rate
+    /// of 0 means no limit. `now` is in seconds of wall time.
     pub(super) fn new(size_bytes: u64, writes_per_day: f64, now: u64) -> Self {
         let refill_bytes =
             if writes_per_day > 0.0 { Some(size_bytes as f64 * writes_per_day / PERIODS_PER_DAY) } else { None };
-        let balance_max = (size_bytes as f64 * writes_per_day.min(1.0)).max(refill_bytes.unwrap_or(0.0));
+        // The bucket saves one day's writes or the size of the ring, whichever is less.
+        let savings_max = size_bytes as f64 * writes_per_day.min(1.0);
+        // At a very high rate one refill exceeds that. It must still fit, or the cap would lower the rate.
+        let balance_max = savings_max.max(refill_bytes.unwrap_or(0.0));
         Self { refill_bytes, balance_max, balance: balance_max, period: now / PERIOD_SECONDS, spent: BTreeMap::new() }
     }
 
@@ -48,6 +55,7 @@ impl Budget {
         if self.period > before {
             self.balance =
                 self.balance_max.min(self.balance + self.refill_bytes.unwrap_or(0.0) * (self.period - before) as f64);
+            // A namespace that wrote nothing in its last period no longer counts when the shares are computed.
             self.spent.retain(|_, bytes| *bytes > 0);
             for bytes in self.spent.values_mut() {
                 *bytes = 0;
@@ -55,6 +63,7 @@ impl Budget {
         }
     }
 
+    /// Whether less than one byte is left, so that a namespace can only write by borrowing.
     pub(super) fn is_used_up(&self) -> bool {
         self.refill_bytes.is_some() && self.balance < 1.0
     }
@@ -62,6 +71,8 @@ impl Budget {
     /// The bytes that `namespace` may write now; `None` without a limit.
     pub(super) fn allowance(&self, namespace: NamespaceId) -> Option<u64> {
         let refill_bytes = self.refill_bytes?;
+        // The refill is shared among the recent writers and the caller. A namespace that writes alone does not borrow,
+        // because no other has taken its share.
         let spent = self.spent.get(&namespace).copied();
         let writers = self.spent.len() + usize::from(spent.is_none());
         if !self.is_used_up() || writers == 1 {
@@ -72,9 +83,13 @@ impl Budget {
         Some(share.min(self.balance + refill_bytes) as u64)
     }
 
-    /// The namespaces that may write no more, if the budget is used up and others can still borrow.
+    /// Lists the namespaces that have written their share, while the balance is used up but borrowing is possible.
+    /// Heartbeats carry the list, so that the leaders still spill the values of the other namespaces.
+    ///
+    /// Returns `None` if all namespaces are in the same position: all may write, or none may. `is_used_up` tells which.
     pub(super) fn exhausted(&self) -> Option<Vec<NamespaceId>> {
-        if !self.is_used_up() || self.balance + self.refill_bytes? < 1.0 {
+        let is_next_refill_spent = self.refill_bytes.is_some_and(|refill_bytes| self.balance + refill_bytes < 1.0);
+        if !self.is_used_up() || is_next_refill_spent {
             return None;
         }
         Some(self.spent.keys().copied().filter(|namespace| self.allowance(*namespace) == Some(0)).collect())
@@ -90,7 +105,8 @@ impl Budget {
 mod tests {
     use super::*;
 
-    /// The MiB that each namespace writes in a day. In every period, each in turn writes what it can of its `wanted` MiB.
+    /// The MiB that each namespace writes in a day. In every period, each in turn writes what it can of its `wanted`
+    /// MiB.
     fn day<const N: usize>(size_mib: u64, writes_per_day: f64, wanted: [u64; N]) -> [u64; N] {
         let (mut budget, mut written) = (Budget::new(size_mib << 20, writes_per_day, 0), [0; N]);
         for period in 0..144 {

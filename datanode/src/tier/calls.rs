@@ -77,12 +77,14 @@ impl TierCalls {
         let ring = tier.ring()?;
         let grant = self.slabs.verify(&request.grant, Purpose::Load, deadline).await?;
         let frames = parse_moves(&grant, request.frames)?;
+        // The positions are those of the ring with the requested disk ID, and mean nothing in a later ring.
         if request.disk != ring.id {
             return Err(refusals::not_ready("the node has another disk now", 1_000));
         }
         let slab = self.slabs.arm(grant, deadline)?;
         let wanted: Vec<Wanted> =
             frames.iter().map(|frame| Wanted { position: frame.offset, header: frame.header.clone() }).collect();
+        // A run is a range of the requested frames that lie so close together that one read of the disk covers them.
         let load_run = |run: Range<usize>| {
             let ring = Arc::clone(&ring);
             let records = wanted[run.clone()].to_vec();
@@ -134,8 +136,11 @@ pub(super) fn parse_slabs(slabs: Vec<v1::SpilledSlab>) -> Result<Vec<FrameMove>,
     slabs.into_iter().flat_map(parse).collect()
 }
 
+/// Writes a frame into its slot. Returns `None` if the ring has lost it (no `bytes`), or if the write or its check
+/// fails.
 async fn write_to_slab(slab: &OwnSlab<'_>, frame: &FrameMove, bytes: Option<Bytes>) -> Option<WrittenFrame> {
+    let bytes = bytes?;
     let mut writer = slab.frame(frame.to, frame.header.clone());
-    writer.write(&bytes?).await.ok()?;
+    writer.write(&bytes).await.ok()?;
     writer.finish().ok()
 }

@@ -38,7 +38,7 @@ const CHECK_PERIOD: Duration = Duration::from_millis(500);
 const POLL: Duration = Duration::from_millis(5);
 /// The pause before a failed or foreign disk is opened again.
 const REOPEN_PAUSE: Duration = Duration::from_secs(5);
-/// A stopping node no longer waits once no leader has had work for it for this long.
+/// A node that is shutting down stops waiting for further spills once it has written none for this long.
 const STOP_SILENCE: Duration = Duration::from_secs(4);
 
 /// One node's disk tier.
@@ -119,6 +119,7 @@ impl DiskTier {
                 return;
             };
             let current_key = self.keys.as_ref().map(|keys| keys.current().id());
+            // A ring has a single data key. After a rotation, `Ring::open` replaces it with an empty one.
             if ring.key().map(|key| key.id()) != current_key {
                 self.shared.lock().ring = RingState::Opening;
                 return;
@@ -134,9 +135,9 @@ impl DiskTier {
         }
     }
 
-    /// Waits for at most `limit` until the first attempt to open the ring has ended.
-    pub(crate) async fn wait_until_opened(&self, limit: Duration) {
-        let until = Instant::now() + limit;
+    /// Waits for at most `wait_max` until the first attempt to open the ring has ended.
+    pub(crate) async fn wait_until_opened(&self, wait_max: Duration) {
+        let until = Instant::now() + wait_max;
         while self.status().state() == State::Opening && Instant::now() < until {
             sleep(POLL).await;
         }
@@ -153,6 +154,7 @@ impl DiskTier {
         shared.ring = closed;
     }
 
+    /// Adds to the count of damaged values that the status reports. Warns only about the first of a series.
     pub(super) fn record_damage(&self, values: usize) {
         let mut shared = self.shared.lock();
         let earlier = shared.recent_damage();
@@ -256,7 +258,8 @@ impl DiskTier {
         }
     }
 
-    /// Notes a meta node's reply to a heartbeat.
+    /// Takes two facts from a heartbeat's reply: how much the shards have recorded on this disk, and which shards have
+    /// finished the spills that `write_before_stop` waits for.
     pub(crate) fn record_reply(&self, reply: &v1::HeartbeatReply) {
         let mut shared = self.shared.lock();
         shared.usage = reply.disk_usage.or(shared.usage);
@@ -275,6 +278,7 @@ impl DiskTier {
             {
                 let shared = self.shared.lock();
                 if shared.spill_progress.is_complete() {
+                    // The shards are done, but the last write has failed, so the warning below still applies.
                     if shared.write_problem.is_some() {
                         break;
                     }

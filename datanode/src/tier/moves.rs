@@ -1,4 +1,5 @@
-//! Copies frames from one node's disk tier to another's.
+//! Copies frames from one node's disk tier to another's, when an administrator drains a node with `--move-disk`. Unlike
+//! a move between slabs, this needs no grant and touches no region.
 //!
 //! A shard's leader calls `fetch` on the destination, which calls `read` on the source. Both nodes check every frame
 //! against the header that the leader has sent.
@@ -86,6 +87,7 @@ impl TierCalls {
     ) -> Result<Stream<v1::FramePart>, Refusal> {
         let tier = self.tier()?;
         let ring = tier.ring()?;
+        // The positions are those of the ring with the requested disk ID, and mean nothing in a later ring.
         if request.disk != ring.id {
             return Err(refusals::not_ready("the node has another disk now", 1_000));
         }
@@ -94,11 +96,13 @@ impl TierCalls {
             .map(|frame| Wanted { position: frame.offset, header: frame.header })
             .collect();
         let mut frames = Vec::new();
+        // Each run is a range of frames that one read of the disk covers.
         for run in ring.runs(&wanted) {
             let ring = Arc::clone(&ring);
             let run = wanted[run].to_vec();
             frames.extend(tier.run_io(deadline, move || ring.read(&run)).await?);
         }
+        // No value returns to memory here, so only the lost frames are counted.
         metrics::loaded(0, frames.iter().filter(|frame| frame.is_none()).count());
         let mut parts = Vec::new();
         for (index, frame) in (0..).zip(frames) {

@@ -1,8 +1,11 @@
 //! The ring of segment files that holds the frames of the disk tier. New records go to the *head*, and overwrite the
 //! oldest, at the *tail*. `DiskTier` runs the methods that use the disk on threads of its own, because they block.
 //!
-//! A *position* counts the bytes since the ring was created, and segment number n lies in the file n modulo the number of
-//! files. The ring has no index and syncs no frame: the shards know the positions, and what each must contain.
+//! The *label* is a small file with the ring's owner, its shape and the number of its next segment. A *lap* is one pass
+//! of the head through all files. A `Mutant` is a deliberate bug that only tests and the simulator switch on.
+//!
+//! A *position* counts the bytes since the ring was created, and segment number n lies in the file n modulo the number
+//! of files. The ring has no index and syncs no frame: the shards know the positions, and what each must contain.
 //!
 //! ```text
 //! record = frame                          in a plain ring
@@ -107,14 +110,15 @@ impl Ring {
         let pool = Pool::default();
         let label = match find_label(&*disk, &pool, owner)? {
             Some(label) if label.shape == shape => label,
-            found => {
-                if let Some(Label { shape: old, .. }) = found {
+            old_label => {
+                if let Some(Label { shape: old, .. }) = old_label {
                     let reason =
                         if old.key == shape.key { "cache.size has changed" } else { "the data key has changed" };
                     let old_size_bytes = old.segments * old.segment_bytes;
                     tracing::warn!(reason, old_size_bytes, size_bytes, "the disk tier is emptied");
                 }
-                let is_plain = found.is_some_and(|label| label.shape.key.is_none());
+                // When encryption is turned on, the plain values must not remain in the freed blocks.
+                let is_plain = old_label.is_some_and(|label| label.shape.key.is_none());
                 remove_segments(&*disk, &pool, is_plain && key.is_some())?;
                 let label = Label { owner, id: entropy::key().max(1), shape, next_segment: 0 };
                 disk.replace(label::FILE, &label.encode())?;
@@ -156,6 +160,7 @@ impl Ring {
         self.key.as_deref()
     }
 
+    /// The largest frame that fits in a segment together with a salt and a tag. No record spans two segments.
     pub(super) fn frame_bytes_max(&self) -> u64 {
         self.shape.segment_bytes - RECORD_ALIGN
     }
@@ -278,6 +283,7 @@ impl Ring {
         self.check_folder()?;
         let Shape { segment_bytes, segments, .. } = self.shape;
         let mut number = label.next_segment;
+        // On a full file system, skip the files that cannot be allocated, and give up after a whole lap.
         while let Err(error) = self.disk.resize(&self.locate(number * segment_bytes).0, segment_bytes) {
             number += 1;
             if !is_full(&error) || number == label.next_segment + segments {
@@ -285,6 +291,7 @@ impl Ring {
             }
             self.is_full.store(true, Ordering::Relaxed);
         }
+        // The files are allocated in order, so the ring counts as complete again once it has got its last one.
         if number % segments == segments - 1 {
             self.is_full.store(false, Ordering::Relaxed);
         }

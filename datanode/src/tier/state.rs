@@ -19,6 +19,7 @@ pub(super) struct Shared {
     pub(super) budget: Budget,
     /// When each operation in flight began, by a random number.
     pub(super) running: BTreeMap<u64, Instant>,
+    /// When the last write ended. An orderly stop gives up waiting if no further spill arrives.
     pub(super) last_write: Instant,
     /// Why the last write has failed. The ring stays open for reads.
     pub(super) write_problem: Option<String>,
@@ -61,7 +62,8 @@ pub(super) struct Damage {
     pub(super) last_found: Instant,
 }
 
-/// How far the shards are with spilling the values of a stopping node.
+/// Before an orderly stop, the node waits while the shards spill the values that it has only in memory. This is their
+/// progress, as the replies to heartbeats report it.
 #[derive(Default)]
 pub(super) struct SpillProgress {
     /// The shards that have nothing more to spill.

@@ -48,7 +48,8 @@ impl DiskTier {
         Ok(v1::SpillCopiesReply { disk: ring.id, positions, lost: Vec::new() })
     }
 
-    /// The bytes of the next operation for `namespace`. An orderly stop may exceed the write limit.
+    /// The most bytes that the next append for `namespace` should have. During an orderly stop (`stop_id`) the write
+    /// limit does not apply, because the values in memory are about to be lost.
     fn allowance(&self, namespace: NamespaceId) -> u64 {
         let mut shared = self.shared.lock();
         shared.budget.renew(wall_seconds());

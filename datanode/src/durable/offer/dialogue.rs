@@ -1,6 +1,11 @@
 //! Decides what a data node reports to one shard about the pages in its journal, and which pages it forgets on the
 //! shard's orders. It uses no I/O and no clock: `durable/reporter.rs` carries out each step. The parent module lists
 //! the rules that both must keep.
+//!
+//! A report has three kinds of *statements*: offers, acknowledgements of forgotten pages, and pages that were found
+//! damaged or missing (*dropped*). The shard answers each offer with a *verdict*: keep, forget, or undecided, in which
+//! case the page is offered again. An *order* tells the node to forget a page. The shard ignores a *stale* report,
+//! whose incarnation or sequence number is not current.
 
 use super::{Inventory, Verdict};
 use crate::memory::claims::NodeTime;
@@ -191,6 +196,7 @@ impl Dialogue {
 
     /// Completes a [`Step::Report`] with the shard's reply.
     pub fn answered(&mut self, at: NodeTime, report: Report, reply: Reply) {
+        // A shard that still asks for an inventory has not accepted this report as the beginning of one.
         let is_begin_void = report.inventory == Inventory::Begin && reply.inventory_due;
         if is_begin_void || reply.verdicts.len() != report.offered.len() {
             return self.unanswered(at);

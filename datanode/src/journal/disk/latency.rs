@@ -1,4 +1,7 @@
 //! Decides whether the disk is slow, from the time that synced writes take beyond the transfer of their bytes.
+//!
+//! The journal's writer calls `begin` and `end` around each write and its sync. Heartbeats report a *slow* disk to the
+//! meta nodes. On a *hung* disk, the node refuses durable commits instead of asking for a retry.
 
 use std::time::Duration;
 
@@ -10,7 +13,7 @@ const LATE: Duration = Duration::from_millis(35);
 const STUCK: Duration = Duration::from_millis(250);
 /// Work that is not timed by its bytes, such as a checkpoint, makes the disk slow while it takes longer than this.
 const HELD_UP: Duration = Duration::from_secs(1);
-/// A sync on the slowest disk that commits wait for takes 5 s.
+/// A delay of this length makes the disk hung. It exceeds 5 s, the slowest sync that commits are meant to wait for.
 const HUNG: Duration = Duration::from_secs(6);
 /// The verdict expires, because a node that receives no writes cannot show that it has recovered.
 const VERDICT_TTL: Duration = Duration::from_secs(10);
@@ -48,6 +51,7 @@ impl Latency {
         self.delay(now) >= HUNG
     }
 
+    /// How long the current write is overdue, or else how long the writer has been busy without progress.
     fn delay(&self, now: Duration) -> Duration {
         self.due.or(self.busy_since).map_or(Duration::ZERO, |since| now.saturating_sub(since))
     }

@@ -137,9 +137,9 @@ impl Packer {
 
     /// Adds the pages of `batch` for which `wanted` is true. A large batch that is wanted in full is not copied.
     pub(crate) fn add_batch(&mut self, mut batch: Batch, wanted: &[bool]) {
-        let has_key = batch.key_id() == self.key.as_ref().map(|key| key.id());
+        let has_same_key = batch.key_id() == self.key.as_ref().map(|key| key.id());
         let fits = batch.bytes <= self.segment_bytes || batch.records.len() == 1;
-        if has_key && fits && batch.bytes >= IN_PLACE_BYTES_MIN && !wanted.contains(&false) {
+        if has_same_key && fits && batch.bytes >= IN_PLACE_BYTES_MIN && !wanted.contains(&false) {
             return self.packed.push(batch);
         }
         let layout = batch.layout();
@@ -150,7 +150,7 @@ impl Packer {
             start += bytes;
             match record {
                 _ if !*wanted => {}
-                Record::Page(page) if !has_key => {
+                Record::Page(page) if !has_same_key => {
                     // The key was rotated while the batch was filled.
                     if let Some(key) = &batch.key {
                         encrypted::decrypt_unwritten(key, &page, place);
@@ -189,6 +189,7 @@ impl Packer {
         Layout::of(self.key.as_ref())
     }
 
+    /// Returns the batch that is being filled, or begins a new one if `bytes` more would make it too large.
     fn with_room(&mut self, bytes: u64) -> &mut Batch {
         let usual_bytes = self.segment_bytes.min(4 * IN_PLACE_BYTES_MIN);
         self.packed.extend(self.open.take_if(|open| open.bytes + bytes > usual_bytes));

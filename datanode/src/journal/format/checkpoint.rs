@@ -1,5 +1,8 @@
 //! The layout of the checkpoint: the index as of a position, from which replay continues.
 //!
+//! The index says where each page lies in the journal. In an encrypted journal (format 2), a page's key and CRC are its
+//! *secret* fields, and the others are *open*. An *envelope* is a ciphertext with its data key's ID, salt and tag.
+//!
 //! ```text
 //! "QRYJ", u8 format
 //! format 2 only: u64 length, envelope of the items' secret fields, whose associated data is the body
@@ -52,6 +55,7 @@ impl Checkpoint {
         let Some(id) = DataKeyId::of_envelope(envelope) else { return Ok(None) };
         let secret = match access.key(id)? {
             Some(key) => key.decrypt(body, envelope),
+            // An inspection without keys reads a placeholder for every secret byte.
             None => Ok(vec![HIDDEN; envelope.len()]),
         };
         let Ok(secret) = secret else { return Ok(None) };

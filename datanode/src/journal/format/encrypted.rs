@@ -1,5 +1,8 @@
 //! Format 2: a record whose key, payload and payload CRC are encrypted. Its first 56 bytes are those of format 1.
 //!
+//! Format 1 is the plain record of the journal (`record.rs`). *Open* fields stay unencrypted, so that a *blind* reader,
+//! which inspects a journal without its data keys, can still tell the pages apart.
+//!
 //! ```text
 //! 56  u32 data key id, [24] salt, [16] tag of the secret fields
 //!     page only: u32 CRC-32C of the encrypted payload, [16] tag of the payload

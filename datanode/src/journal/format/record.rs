@@ -1,11 +1,14 @@
 //! The layout of a record. A segment is a sequence of records. Integers are little-endian.
 //!
+//! A *group* is the records of one write and sync. A crash may leave the last group incomplete, or *torn*. Each header
+//! says how far the journal was synced before it, so that recovery can tell a torn group from damage.
+//!
 //! ```text
 //!  0  u32  CRC-32C of the rest of the header
 //!  4  u16  header length
 //!  6  u8   format: 1, or 2 if the record continues at offset 56 as `encrypted` describes
 //!  7  u8   kind: 1 page, 2 forget, 3 damaged, 4 sync proof
-//!  8  u64  marker: the journal's salt, mixed with the segment number
+//!  8  u64  magic: the journal's salt, mixed with the segment number
 //! 16  u64  segment, u64 offset: the record's own position
 //! 32  u64  segment, u64 offset: the end of the last group that was synced before this record was written
 //! 48  u64  distance to the next record
@@ -142,14 +145,15 @@ impl Position {
 pub(crate) struct Salt(pub(crate) u64);
 
 impl Salt {
-    fn marker(self, segment: u64) -> u64 {
+    /// The number in every header of `segment`. It tells them from the records that a reused file held before.
+    fn magic(self, segment: u64) -> u64 {
         self.0 ^ segment.wrapping_mul(0x9e37_79b9_7f4a_7c15)
     }
 
     /// Recovers the salt from the start of a segment, where no payload can be.
     pub(crate) fn of_segment(segment: u64, bytes: &[u8]) -> Option<Self> {
-        // Mixing is its own inverse.
-        let salt = Self(Self(word(bytes, 1)?).marker(segment));
+        // `magic` is an XOR, so applying it to the stored number gives the salt back.
+        let salt = Self(Self(word(bytes, 1)?).magic(segment));
         Header::intact_fields(salt, Position { segment, offset: 0 }, bytes).map(|_| salt)
     }
 }
@@ -220,7 +224,7 @@ impl Header {
         out.u16(u16::try_from(header_bytes).expect("a key has a bounded length"));
         out.u8(layout.format());
         out.u8(self.record.kind());
-        out.u64(salt.marker(self.at.segment));
+        out.u64(salt.magic(self.at.segment));
         self.at.write(&mut out);
         self.synced.write(&mut out);
         out.u64(self.span);
@@ -237,12 +241,12 @@ impl Header {
 
     /// Whether `bytes` starts with at least a part of a header for `at`, as opposed to zeros or stale contents.
     pub(crate) fn has_trace(salt: Salt, at: Position, bytes: &[u8]) -> bool {
-        has_marker(salt, at, bytes) || has_position(at, bytes)
+        has_magic(salt, at, bytes) || has_position(at, bytes)
     }
 
     /// The header at the start of `bytes`, if this journal wrote it at `at` and its CRC matches.
     fn intact_fields(salt: Salt, at: Position, bytes: &[u8]) -> Option<&[u8]> {
-        if !has_marker(salt, at, bytes) || !has_position(at, bytes) {
+        if !has_magic(salt, at, bytes) || !has_position(at, bytes) {
             return None;
         }
         let mut from = Reader::new("journal record", bytes);
@@ -271,7 +275,7 @@ impl Stored {
         let mut from = Reader::new("journal record", &fixed[6..]);
         let layout = Layout::read(&mut from)?;
         let kind = from.u8()?;
-        let _marker = from.u64()?;
+        let _magic = from.u64()?;
         let at = Position::read(&mut from)?;
         let synced = Position::read(&mut from)?;
         let span = from.u64()?;
@@ -322,8 +326,8 @@ fn read_plain(kind: u8, body: &[u8]) -> Result<Record, DecodeError> {
     from.finish().map(|()| record)
 }
 
-fn has_marker(salt: Salt, at: Position, bytes: &[u8]) -> bool {
-    word(bytes, 1) == Some(salt.marker(at.segment))
+fn has_magic(salt: Salt, at: Position, bytes: &[u8]) -> bool {
+    word(bytes, 1) == Some(salt.magic(at.segment))
 }
 
 fn has_position(at: Position, bytes: &[u8]) -> bool {

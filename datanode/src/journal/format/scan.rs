@@ -23,7 +23,8 @@ pub(crate) struct Scan {
     pub(crate) segment: u64,
     /// Adjacent ranges from offset 0. The last is [`Found::End`].
     pub(crate) items: Vec<(Range<u64>, Found)>,
-    /// For this segment and the last one with records before it, the offset up to which the headers prove it synced.
+    /// Each header states a position up to which the journal was synced when it was written. This has the latest such
+    /// offset by segment number: for this segment, and for the previous one that has records.
     pub(crate) synced: BTreeMap<u64, u64>,
     /// The data key of its records.
     pub(crate) key: Option<DataKeyId>,

@@ -1,5 +1,9 @@
 //! Cleaning: copies the live pages of a segment to the head, then recycles the segment.
 //!
+//! The *head* is the end of the journal, and the *victim* is the segment to clean. A start loads the saved index (the
+//! *checkpoint*) and replays the segments after it. Such a *replayed* segment can be recycled only after a new
+//! checkpoint.
+//!
 //! It runs between the writer's other operations, so no forget can come between choosing a page and copying it. It
 //! keeps no state between steps: a partly cleaned segment is still the cheapest one.
 
@@ -13,7 +17,8 @@ use crate::journal::{
 use std::collections::VecDeque;
 
 impl Log {
-    /// Does one step if it copies nothing or space is getting short. Returns whether it did.
+    /// Does one step of background cleaning, and returns whether there was one. While space is plentiful, it only
+    /// recycles segments that need neither a copy nor a checkpoint.
     pub(crate) fn clean_ahead(&mut self) -> Result<bool> {
         let live_bytes = self.contents.state.lock().index.live_bytes();
         let is_wanted = self.files.space.wants_cleaning(self.files.used_bytes(), live_bytes);
@@ -39,8 +44,11 @@ impl Log {
         Ok(())
     }
 
+    /// Copies some pages out of the best eligible segment, or recycles it if it has none left. Returns false if no
+    /// segment is worth cleaning.
     fn clean_step(&mut self, is_eligible: impl Fn(&Candidate) -> bool) -> Result<bool> {
         let Some(mut victim) = self.victim(is_eligible) else { return Ok(false) };
+        // Without room for a checkpoint, fall back to a segment that needs none.
         if victim.replayed && !had_space(self.write_checkpoint())? {
             let no_space = JournalError::NoSpace { wanted_bytes: self.files.space.checkpoint_bytes, free_bytes: 0 };
             victim = self.victim(|candidate| !candidate.replayed).ok_or(no_space)?;
@@ -53,6 +61,7 @@ impl Log {
         Ok(true)
     }
 
+    /// Frees an emptied segment for reuse. One that had damage may be kept for the operator instead, as *evidence*.
     pub(super) fn recycle(&mut self, segment: u64) -> Result<()> {
         let mut state = self.contents.state.lock();
         let is_damaged = state.index.damaged_segments.remove(&segment);
@@ -63,6 +72,7 @@ impl Log {
         if is_damaged { self.find_evidence() } else { Ok(()) }
     }
 
+    /// The cheapest eligible segment before the head, among those whose pages fit in the space that cleaning may use.
     fn victim(&self, is_eligible: impl Fn(&Candidate) -> bool) -> Option<Candidate> {
         let state = self.contents.state.lock();
         let sealed = self.files.segments().range(..self.head.synced().segment);
@@ -77,6 +87,7 @@ impl Log {
         space.victim(candidates.filter(|it| it.live_bytes.min(space.segment_bytes) <= budget && is_eligible(it)))
     }
 
+    /// The first live pages of `segment`: as many as one step copies, and at least one if there is any.
     pub(super) fn first_pages(&self, segment: u64) -> Vec<Entry> {
         let state = self.contents.state.lock();
         let mut entries = state.index.in_segment(segment, 0);
@@ -85,7 +96,7 @@ impl Log {
         [first].into_iter().chain(entries.take_while(|entry| entry.payload_end() <= end)).collect()
     }
 
-    /// Afterwards each of `entries` has either moved or is known to be damaged.
+    /// Copies `entries`, which lie in order in one segment, to the head. Afterwards each is copied or known as damaged.
     pub(super) fn copy_pages(&mut self, entries: &[Entry], reserve: Reserve) -> Result<()> {
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return Ok(()) };
         let mut records = self.contents.read_records(first, last)?;

@@ -1,4 +1,5 @@
-//! Evidence in an encrypted journal. It may hold the only copy of a damaged page, so it is encrypted and not removed.
+//! Encrypts *evidence*: the damaged files that the journal has set aside for the operator. Such a file may hold the
+//! only copy of a damaged page, so `rewrite` has it encrypted instead of removed.
 //!
 //! `NAME.damaged` becomes `NAME.damaged.encrypted`, one envelope of the whole file. The journal cannot know what a
 //! damaged file holds, so each counts as plain until then.
@@ -24,13 +25,17 @@ pub(crate) struct Evidence {
     pub(crate) key: Option<DataKeyId>,
 }
 
-/// Omits an encrypted file that names none of `keys`: its first bytes are damaged or unreadable.
+/// Lists the evidence on `disk`. Omits an encrypted file that names none of `keys`, because its first bytes are then
+/// damaged or unreadable.
 pub(crate) fn list(disk: &dyn Disk, keys: &KeyStore) -> Result<Vec<Evidence>> {
     let describe = |(file, bytes): (String, u64)| {
         if file.ends_with(PLAIN) {
             return Some(Evidence { file, bytes, key: None });
         }
-        file.strip_suffix(ENCRYPTED)?.strip_suffix(PLAIN)?;
+        let is_encrypted_evidence = file.strip_suffix(ENCRYPTED).is_some_and(|name| name.ends_with(PLAIN));
+        if !is_encrypted_evidence {
+            return None;
+        }
         let key = DataKeyId::of_envelope(&read_range(disk, &Pool::default(), &file, 0..4).ok()?)?;
         keys.ids().contains(&key).then_some(Evidence { file, bytes, key: Some(key) })
     };

@@ -1,5 +1,8 @@
 //! The journal's files and their life cycle: a spare becomes a segment, and an emptied segment becomes a spare.
 //!
+//! A *spare* is an allocated file that is not in use. The *reserve* is the spare space that appends must leave, so that
+//! a full journal can still free space. The *checkpoint* is the saved index, after which a start replays the segments.
+//!
 //! Blocks are allocated before records are written, so a full file system refuses an allocation and not a write.
 //!
 //! An encrypted journal *wipes* a spare that may hold plain records before it uses it. It writes zeros, because another
@@ -188,11 +191,11 @@ impl Files {
         self.listing.checkpoint_bytes.take().map_or(Ok(()), |_| self.rename(CHECKPOINT, DAMAGED_CHECKPOINT))
     }
 
-    /// Replaces the checkpoint. On a full file system, spares give up at most `lendable_bytes` for it.
-    pub(crate) fn write_checkpoint(&mut self, checkpoint: &[u8], lendable_bytes: u64) -> Result<()> {
+    /// Replaces the checkpoint. On a full file system, spares give up at most `spare_bytes_max` for it.
+    pub(crate) fn write_checkpoint(&mut self, checkpoint: &[u8], spare_bytes_max: u64) -> Result<()> {
         let bytes = (checkpoint.len() as u64).next_multiple_of(self.space.block_bytes);
         let mut written = self.disk.replace(CHECKPOINT, checkpoint);
-        if written.as_ref().is_err_and(is_full) && bytes <= lendable_bytes.min(self.spare_bytes()) {
+        if written.as_ref().is_err_and(is_full) && bytes <= spare_bytes_max.min(self.spare_bytes()) {
             self.shrink_spares_to(self.spare_bytes() - bytes)?;
             written = self.disk.replace(CHECKPOINT, checkpoint);
         }
@@ -218,11 +221,13 @@ impl Files {
         self.shed_spares().map(|()| spare)
     }
 
+    /// Returns a spare of at least `bytes`. First allocates enough spares that the reserve remains without it. If the
+    /// file system is too full for that, only a write that may use the reserve gets one.
     fn prepare_spare(&mut self, bytes: u64, reserve: Reserve) -> Result<Spare> {
         let wanted = self.space.reserve_bytes() + self.space.segment_bytes;
-        let stocked = had_space(self.grow_spares_to(wanted))?;
+        let has_full_reserve = had_space(self.grow_spares_to(wanted))?;
         let best = match self.listing.spares.last() {
-            Some(spare) if stocked || reserve == Reserve::Use => *spare,
+            Some(spare) if has_full_reserve || reserve == Reserve::Use => *spare,
             _ => return Err(JournalError::NoSpace { wanted_bytes: bytes, free_bytes: 0 }),
         };
         if best.bytes >= bytes {

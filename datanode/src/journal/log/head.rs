@@ -1,4 +1,7 @@
-//! The end of the journal, where groups are written. A group is one write and one sync.
+//! The *head*: the end of the journal, at which `Log` appends. A *group* is the batches of one write and one sync.
+//!
+//! Each record's header *states* how far the journal was synced before it. Recovery thereby tells damage from a *torn*
+//! group, which a crash has left incomplete.
 
 use super::files::{Files, Kind, Reserve};
 use crate::journal::{

@@ -1,5 +1,9 @@
 //! The operations of the journal's single writer: appending and forgetting pages, checkpoints and maintenance. The
 //! thread in `writer` calls them. Every method blocks on the disk and is deterministic.
+//!
+//! Records are appended at the *head*. The *checkpoint* is a file with the index of all pages, so that a start replays
+//! only the records after it. The *reserve* is allocated space that appends must leave for cleaning, forget records and
+//! checkpoints. *Rewriting* brings old files under the current data key.
 
 use super::{
     files::{Files, Reserve},
@@ -45,7 +49,8 @@ pub struct Log {
     replay_bytes: u64,
     /// Whether the periodic checkpoint found no space, and waits for the next tick.
     checkpoint_postponed: bool,
-    /// Whether the disk lacks a proof that the last group (the batches of one sync) was synced.
+    /// Whether no later record or checkpoint says that the last group (the batches of one sync) was synced. Until one
+    /// does, recovery would take damage in that group for a write that a crash has interrupted.
     needs_sync_proof: bool,
     /// Whether a segment may have become worth cleaning. It saves a search of all segments after most appends.
     may_clean: bool,
@@ -228,6 +233,7 @@ impl Log {
         self.rewriting.is_due |= self.rewriting.stalled.is_some();
         self.contents.pool.trim();
         self.files.measure();
+        // A shortage ends when it has no ticks left.
         self.shortage = self.shortage.and_then(|it| Some(Shortage { ticks_left: it.ticks_left.checked_sub(1)?, ..it }));
         self.checkpoint_postponed = false;
         self.may_clean = true;
@@ -358,6 +364,7 @@ impl Log {
         Ok(bytes)
     }
 
+    /// Begins a new segment with room for `bytes`, and records its data key.
     fn roll(&mut self, bytes: u64, reserve: Reserve) -> Result<()> {
         let segment = self.head.next().segment + 1;
         let rolled = self.head.roll(&mut self.files, bytes, reserve);

@@ -1,5 +1,9 @@
 //! Rewriting: brings every file of an encrypted journal under the current data key.
 //!
+//! The files are the segments, the *checkpoint* (the saved index, after which a start replays), *spares* (allocated
+//! files that await reuse) and *evidence* (damaged files that are kept). The *reserve* is the spares that appends must
+//! leave.
+//!
 //! All records of a segment have one key, so the files show what is left to do, and a restart resumes the work. The
 //! steps are those of cleaning and use its reserve. A *stale* file is plain or under an older key.
 //!
@@ -115,12 +119,14 @@ impl Log {
         Ok(())
     }
 
+    /// Does the first of these that is due: leaves a stale newest segment, writes a checkpoint behind all stale
+    /// segments, zeroes plain spares, empties a stale segment, encrypts evidence. Returns false if nothing is left.
     fn rewrite_step(&mut self) -> Result<bool> {
         let stale = self.stale_segments();
         let newest = stale.keys().next_back().copied();
         let begun = self.rewriting.victim.take().and_then(|segment| stale.get_key_value(&segment));
         if newest >= Some(self.head.synced().segment) {
-            // Only a group in a later segment lets the checkpoint pass this one.
+            // The checkpoint lies at the last synced record. A record without effect takes that into a new segment.
             let mut packer = self.packer();
             packer.add_record(Record::SyncProof);
             self.write_group(&mut VecDeque::from(packer.finish()), reserve())?;

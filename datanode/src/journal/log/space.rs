@@ -1,4 +1,7 @@
 //! Space policy: the size of a segment, how much the journal admits, and when and what it cleans. No I/O.
+//!
+//! *Live* bytes belong to current pages, and all others are *dead*. A *spare* is an allocated file that awaits use as a
+//! segment. The *checkpoint* is the saved index, after which a start *replays* the records.
 
 use crate::journal::disk::DiskSpace;
 
@@ -11,7 +14,8 @@ const RESERVE_SEGMENTS: u64 = 3;
 const IDLE_SEGMENTS_MAX: u64 = 16;
 /// Admission leaves one part in this many unused, so a full journal has a segment with that share of dead bytes.
 const SLACK_PARTS: u64 = 16;
-/// Moving a segment's pages adds less padding than this, or than the slack. Cleaning therefore always gains space.
+/// A segment is cleaned only if it has this many dead blocks, and a dead share of `1 / SLACK_PARTS`. Copying its pages
+/// adds less padding than that, so cleaning always gains space.
 const GAIN_BLOCKS_MIN: u64 = 4;
 /// The journal leaves a twentieth of the file system free, but no more than this.
 const MARGIN_BYTES_MAX: u64 = 1 << 30;
@@ -58,7 +62,8 @@ impl Space {
         self.room_bytes = self.capacity_bytes.min(bytes);
     }
 
-    /// The least room in whole steps at which a journal of any larger capacity, too, admits `live_bytes`.
+    /// The disk space that the journal needs to admit `live_bytes`, for advice to the operator. It is rounded so that
+    /// any larger capacity is enough too, although a larger journal has larger segments and thus a larger reserve.
     pub(crate) fn room_for(&self, live_bytes: u64, disk: DiskSpace) -> u64 {
         // The reserve grows in these steps, and the usable bytes are lowest just after each.
         let step = SEGMENTS_MIN * self.block_bytes;

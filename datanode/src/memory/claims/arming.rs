@@ -1,4 +1,7 @@
 //! Arming a grant: admitting it, and choosing its lane.
+//!
+//! These methods only change the table of claims. `memory/holdings.rs` then opens and closes the endpoints. A lane
+//! accepts new slabs only for its first seconds, while it is *young*. It is *idle* if all its claims were drained.
 
 use super::{
     ArmPlan, Claims, Closing, LaneId, NodeTime, RailId,
@@ -49,6 +52,7 @@ impl Claims {
         let on = self.lanes.get_mut(&lane).expect("the chosen lane is open and was not fenced");
         if on.is_idle() {
             on.writer = writer;
+            // A durable slab keeps its lane to itself: its memory is soon granted again, which may fence the lane.
             on.is_shared = grant.class == Class::Cache;
         }
         on.open.insert(grant.id);
@@ -122,7 +126,9 @@ impl Claims {
         Ok((holder, grant.token(&holder), span))
     }
 
-    /// Chooses an open lane, or returns `None` if a new one should be opened.
+    /// Chooses a lane of `rail` that is not about to be `fenced`, or returns `None` if a new one should be opened. In
+    /// order of preference: a young lane of the same writer, a new lane, another writer's idle lane, a shared lane.
+    /// Sharing comes last, because a fence closes all claims of a lane.
     fn choose_lane(
         &self,
         at: NodeTime,

@@ -1,4 +1,8 @@
 //! Closing claims and lanes: by their writer, by time, and to fence them for a newer grant.
+//!
+//! These methods only change the table of claims, and return a `Closing` with the endpoints that the caller must close.
+//! A writer whose credentials are limited to some namespaces could falsely call its claim drained. The table then keeps
+//! a *doubt*: it fences that writer's lane after all if the bytes are granted to another namespace.
 
 use super::{
     Claims, Closing, LaneId, NodeTime,
@@ -31,6 +35,8 @@ impl Claims {
         Ok(FenceSet { namespace, claims, lanes })
     }
 
+    /// Closes the `older` claims and lanes. Also notes whether `cache` memory is being reused soon after its claim
+    /// closed, and whether it then goes to another namespace. `close` and `close_doubted` use that to foresee fences.
     pub(super) fn fence(&mut self, at: NodeTime, older: FenceSet) -> Closing {
         let mut closing = Closing::default();
         let is_recent = |claim: &Claim| {
@@ -38,6 +44,7 @@ impl Claims {
                 && matches!(claim.state, State::Closed { at: closed, .. } if at.since(closed) < FAST_REUSE)
         };
         let claims = older.claims.iter().filter_map(|id| self.claim(*id));
+        // This is `None` without a recent claim, and otherwise says whether any of them is of another namespace.
         let crosses = claims.filter(|it| is_recent(it)).map(|it| it.grant.namespace != older.namespace).max();
         if let Some(crosses) = crosses {
             self.reused_at = Some(at);
@@ -62,6 +69,7 @@ impl Claims {
         let lane = self.owned(grant, writer)?.lane;
         let mut closing = Closing::default();
         self.close_claim(at, grant, &mut closing);
+        // While memory is reused quickly, a fence will soon close this lane. Keep the writer's next slabs off it.
         if self.reused_at.is_some_and(|reused| at.since(reused) < LANE_LIFE_MAX)
             && let Some(lane) = lane.and_then(|lane| self.lanes.get_mut(&lane))
         {
@@ -107,8 +115,8 @@ impl Claims {
     /// Closes expired claims and lanes, and removes closed claims after their retention period.
     pub fn expire(&mut self, at: NodeTime) -> Closing {
         let mut closing = Closing::default();
-        let over = |claim: &Claim| matches!(claim.state, State::Open { closes_at } if closes_at <= at);
-        for id in self.ids(over) {
+        let has_expired = |claim: &Claim| matches!(claim.state, State::Open { closes_at } if closes_at <= at);
+        for id in self.ids(has_expired) {
             self.close_claim(at, id, &mut closing);
         }
         let old: Vec<LaneId> = self
@@ -120,15 +128,16 @@ impl Claims {
         for lane in old {
             self.close_lane(at, lane, &mut closing);
         }
-        let past = |claim: &Claim| {
+        let is_past_retention = |claim: &Claim| {
             claim.lane.is_none()
                 && matches!(claim.state, State::Closed { at: closed, .. } if at.since(closed) >= CLOSED_KEPT)
         };
-        for id in self.ids(past) {
+        for id in self.ids(is_past_retention) {
             let token = self.claim(id).expect("just listed").token;
             let location = self.locations[&id];
             let region = self.regions.get_mut(&location.0).expect("every location has a claim");
             let extent = region.extents.get_mut(&location.1).expect("every location has a claim");
+            // Without its claim, only the extent's floor keeps this grant and older ones from being armed again.
             extent.floor = extent.floor.max(Some(token));
             self.forget(id);
         }
@@ -193,11 +202,11 @@ impl ExtentClaims {
         if token.lend < self.lend {
             return Err(ArmRefusal::Lending { current: self.lend, found: token.lend });
         }
-        let over = || self.claims.iter().filter(|(_, claim)| overlap(&claim.span, span));
-        let highest = over().map(|(_, claim)| claim.token).max().max(self.floor);
+        let overlapping = || self.claims.iter().filter(|(_, claim)| overlap(&claim.span, span));
+        let highest = overlapping().map(|(_, claim)| claim.token).max().max(self.floor);
         match highest {
             Some(highest) if highest >= token => Err(ArmRefusal::LowerToken { highest, found: token }),
-            _ => Ok(over().map(|(id, _)| *id).collect()),
+            _ => Ok(overlapping().map(|(id, _)| *id).collect()),
         }
     }
 
@@ -207,12 +216,12 @@ impl ExtentClaims {
             other.token < claim.token && claim.span.start <= other.span.start && other.span.end <= claim.span.end
         };
         // Slabs of varying sizes reuse the same bytes within seconds, and would otherwise pile up.
-        let jointly = |other: &Claim| overlap(&other.span, &claim.span) && self.is_buried(other, claim);
+        let jointly = |other: &Claim| overlap(&other.span, &claim.span) && self.is_jointly_covered(other, claim);
         self.claims.iter().filter(|(_, other)| covered(other) || jointly(other)).map(|(id, _)| *id).collect()
     }
 
     /// Whether `new` and the other higher claims together supersede every byte of `old`.
-    fn is_buried(&self, old: &Claim, new: &Claim) -> bool {
+    fn is_jointly_covered(&self, old: &Claim, new: &Claim) -> bool {
         let higher = || self.claims.values().chain([new]).filter(|other| other.token > old.token);
         let mut from = old.span.start;
         while from < old.span.end {

@@ -58,14 +58,15 @@ pub(super) struct RegionClaims {
 pub(super) struct ExtentClaims {
     /// Highest lend number seen. Monotonic.
     pub(super) lend: LendNumber,
-    /// Highest token of the claims removed after their retention period. Monotonic.
+    /// Highest token of the claims removed after their retention period. No token up to it is armed. Monotonic.
     pub(super) floor: Option<Token>,
     pub(super) claims: BTreeMap<GrantId, Claim>,
     /// These outlast their claims, and matter for as long as their lanes are open.
     pub(super) doubts: Vec<Doubt>,
 }
 
-/// Bytes that a limited writer has called drained.
+/// The bytes of a claim that was closed as drained by a writer whose credentials are limited to some namespaces. The
+/// writer may have lied, so `lane` is still fenced if the bytes are granted to another namespace.
 #[derive(Clone, Debug)]
 pub(super) struct Doubt {
     pub(super) span: Range<u64>,
@@ -84,6 +85,7 @@ pub(super) struct Claim {
     pub(super) state: State,
 }
 
+/// The state of a claim. `with_lane` means that the claim was still open when its lane was closed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum State {
     Open { closes_at: NodeTime },
@@ -104,7 +106,8 @@ pub(super) struct Lane {
     pub(super) rail: RailId,
     /// The writer that is connected to the lane. At the lane limit, others may share it.
     pub(super) writer: WriterId,
-    /// Whether further `cache` slabs of that writer use the lane. False if it carries a durable slab or is retired.
+    /// Whether further `cache` slabs of that writer use the lane. False if a fence is likely to close it soon: it
+    /// carries a durable slab, or a claim that was closed undrained while memory is being reused quickly.
     pub(super) is_shared: bool,
     pub(super) opened_at: NodeTime,
     /// The open claims on this lane.

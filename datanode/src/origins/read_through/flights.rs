@@ -1,4 +1,4 @@
-//! Shares one request among concurrent callers.
+//! Shares one request to an origin among concurrent callers. Such a running request is a *flight*.
 
 use crate::{
     calls::refusals,

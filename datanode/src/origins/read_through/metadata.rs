@@ -3,8 +3,8 @@
 //! A caller queries the origin after a miss in its shard. If the shard has removed a tombstone since the reply
 //! was requested, the reply may describe the deleted object. The caller's [`MissMark`] then differs from the reply's.
 //!
-//! Marks come from callers, unverified. A reply therefore serves only its own mark, never a lower one, and the tag keeps
-//! a caller from using a mark before the shard has issued it.
+//! Marks come from callers, unverified. A reply therefore serves only its own mark, never a lower one, and the tag
+//! keeps a caller from using a mark before the shard has issued it.
 
 use super::lru::Lru;
 use quarry_origin::Stored;
@@ -16,12 +16,13 @@ const BYTES_MAX: u64 = 8 << 20;
 /// Covers the longest key and the index.
 const ENTRY_BYTES: u64 = 1 << 10;
 
-/// The position of a caller's miss among the deletes of its shard.
+/// A shard's count of deletes at the time of a caller's miss. The shard issues it, and the caller passes it on.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct MissMark {
     pub(crate) shard: ShardId,
     pub(crate) deletes: Ordinal,
-    /// 0 if the meta node or the client is of an older release.
+    /// The leader's keyed hash of the other fields, which a caller cannot predict. 0 if the meta node or the client is
+    /// of an older release.
     pub(crate) tag: u64,
 }
 

@@ -28,7 +28,8 @@ use tokio::{task::spawn_blocking, time::sleep};
 const FOLDER: &str = "origin-cache";
 /// The minimum charge of a page. It bounds the number of files and the memory of the index.
 const CHARGE_BYTES_MIN: u64 = 64 << 10;
-/// Exceeds the margin and the spare segments that the journal needs free, which are under 1.2 GiB or 15 %.
+/// The cache leaves a quarter of the file system free, up to this much. That exceeds what the journal needs for its
+/// margin and its spare files, which is under 1.2 GiB or 15 %.
 const HEADROOM_BYTES_MAX: u64 = 2 << 30;
 const TRIM_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -88,7 +89,7 @@ impl PageCache {
         Self { folder, capacity_bytes, index: Mutex::default(), journal, key, leftovers }
     }
 
-    /// Counts the plain files. Encrypted ones are under no data key.
+    /// Adds the plain files to the node's account of encryption. The encrypted ones need none of the stored data keys.
     pub(crate) fn add_usage(&self, usage: &mut Usage) {
         if self.key.is_none() {
             usage.add(None, self.index.lock().pages.bytes());

@@ -77,6 +77,8 @@ impl ReadThrough {
         }
     }
 
+    /// Answers a HEAD. The request's *mark* is the shard's count of deletes when the caller missed the key there. Only
+    /// callers with equal marks share a reply, so that none sees an object that was deleted before its miss.
     pub(crate) async fn stat(
         self: &Arc<Self>,
         namespaces: &Namespaces,
@@ -138,6 +140,7 @@ impl ReadThrough {
         Ok(head)
     }
 
+    /// Reads one page of an object from the first place that has it: the staging area, the cache on disk, the origin.
     pub(crate) async fn read(
         self: &Arc<Self>,
         namespaces: &Namespaces,

@@ -1,5 +1,9 @@
 //! Streams one part to an origin, page by page, on the background threads.
 //!
+//! To *stage* a part is to upload it without completing the object. The origin returns a *receipt*, which the
+//! completion names. If a client has put the object in parts of its own, the pages do not line up with the parts of
+//! this upload, and the request names a *slice* of each page.
+//!
 //! A part has one verified page in memory at a time. It hands every step that needs a lock of the journal or of the
 //! cluster view to the node's main runtime.
 
@@ -155,6 +159,7 @@ impl PageSources {
             let key = upload.key.page(upload.version, page_number).to_key();
             let range = layout.page(page_number);
             let wanted = source.slice.map_or(0..range.end - range.start, |slice| slice.start..slice.end);
+            // A whole page must have exactly the expected length. A sliced one must reach the end of the slice.
             let lengths = wanted.end..=if is_sliced { PAGE_PAYLOAD_BYTES } else { wanted.end };
             let fits = |page: &Page| {
                 (page.name.namespace, &page.name.key, page.content) == (namespace, &key, first.content)

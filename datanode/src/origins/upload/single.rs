@@ -1,7 +1,8 @@
 //! `PutOrigin`: uploads a small object by one request, within the limits of a part.
 //!
-//! The leader holds a request lease during the call. Every failure before the request therefore counts as not sent, and
-//! the preparation gets only half of the time.
+//! The shard's leader holds a request lease during the call, and must wait for its end if the outcome is unknown. A
+//! failure before the request is therefore reported as `Change::Failed`, which says that nothing was sent. Waiting for
+//! permits and reading the object may take only half of the time, so that the rest remains for the origin.
 
 use super::{
     part::{Pace, PartPlan},
@@ -27,6 +28,7 @@ impl Stager {
         request: v1::PutOriginRequest,
         deadline: Instant,
     ) -> Result<PutReply, Refusal> {
+        // The throttle slows uploads down in favour of reads. It is off for as long as an urgent call runs.
         let _lifted = if request.urgent { Some(self.throttle.lift()) } else { None };
         let commit = required("commit", request.commit)?;
         let (id, upload) = messages::new_upload(commit.target)?;

@@ -1,5 +1,8 @@
 //! Admits the uploads of parts within the limits of their namespace and of the node, and supervises them.
 //!
+//! A shard's leader calls `StagePart` for each part of an object. To *stage* a part is to send it to the origin without
+//! completing the object. The staging area is not involved.
+//!
 //! A part takes the memory for one page before it starts, so it never waits for memory with a request open. At a low
 //! rate a part outlasts a call: the call then replies that it should be repeated, and the repeat joins the part. A part
 //! is cancelled when no call waits for it or is expected to.
@@ -91,6 +94,7 @@ impl Stager {
             self.running.lock().remove(&id);
             return Ok(outcome);
         }
+        // The call is out of time. Holding `part` keeps it running until the leader repeats the call.
         tokio::spawn(self.stop.clone().run_until_cancelled_owned(async move {
             sleep(REPEAT_WITHIN).await;
             drop(part);
