@@ -2,6 +2,9 @@
 //!
 //! Lender and reclaimer read their local replicas and execute the plans of [`quarry_meta_state::lending`]. They
 //! exchange no messages, because a shard's requests and returns are part of its replicated state.
+//!
+//! A *donor* is a shard that gives up an extent for another. An extent is *in transit* while only one of the directory
+//! and the shard has applied its lending or return.
 
 use crate::{
     calls::refusals,

@@ -1,4 +1,7 @@
 //! Admits calls, assigns their deadlines and tracks them for shutdown.
+//!
+//! Every gRPC handler passes the gate. It is *closed* at shutdown. It is *fenced*, which has nothing to do with lanes,
+//! once this node learns that the cluster has begun a newer generation without it.
 
 use crate::calls::refusals;
 use quarry_proto::refusal::Refusal;

@@ -39,7 +39,7 @@ use tokio::time::{Instant, timeout_at};
 
 /// Maximum jobs in flight, excluding overdue ones.
 const JOBS_MAX: usize = 8;
-/// Maximum keys per plan. Looking them up blocks applies.
+/// Maximum keys per plan. Planning holds the replica's lock, during which no log entry can be applied.
 const CANDIDATES_MAX: usize = 512;
 
 /// Serves the load queue of one shard.
@@ -125,6 +125,7 @@ impl LoadPlanner {
         nodes
     }
 
+    /// Plans one slab for some of `keys`. Returns `None` if no usable holder has room for any of them.
     fn plan(&self, demand: Demand, namespace: NamespaceId, keys: &[Key]) -> Result<Option<PlannedLoad>, Refusal> {
         let shard = self.context.shard();
         let at = shard.hosted.log_now()?;
@@ -179,6 +180,7 @@ impl LoadPlanner {
             .hosted
             .read(|state| keys.iter().filter_map(|key| needed_slot(state, namespace, key, &avoid)).collect());
         metrics::durable::loads_without_room(shard.id, needs.len());
+        // Room is requested only for the largest value.
         let Some((slot_size, nodes)) = needs.into_iter().max() else { return };
         shard.eviction.report_memory_shortage(Shortage { namespace, slot_size });
         if let Err(refusal) =

@@ -43,7 +43,7 @@ use tokio::time::{Instant, sleep};
 const ROUND_BYTES: u64 = 16 << 20;
 /// How long compaction skips an extent that it failed to empty.
 const STUCK_BACKOFF: Duration = Duration::from_secs(60);
-/// Maximum candidate values per plan. Looking them up blocks applies.
+/// Maximum candidate values per plan. Planning holds the replica's lock, during which no log entry can be applied.
 const CANDIDATES_MAX: usize = 1024;
 
 /// The totals of a move.
@@ -159,12 +159,13 @@ impl MovePlanner {
             let state: Shard = shard.hosted.frozen();
             let Some(Sparse { extent, live_bytes, values }) = state.sparse_extent(&request) else { continue };
             let excluded = BTreeSet::from([extent]);
+            // An extent that goes to another shard is drained meanwhile, which means that it gets no new slab.
             let for_other_shard =
                 request.reclaim_nodes.contains(&extent.region.node) && !request.draining_extents.contains(&extent);
             if for_other_shard {
                 shard.reclaim.start_drain(extent);
             }
-            match self.move_values(shard, values, &excluded, ROUND_BYTES, Instant::now() + PROPOSAL_TIMEOUT).await {
+            match self.move_values(values, &excluded, ROUND_BYTES, Instant::now() + PROPOSAL_TIMEOUT).await {
                 Ok(Moved { values: 0, .. }) => {
                     tracing::warn!(shard = shard.id.0, %extent, live_bytes, "sparse extent cannot be compacted");
                     stuck.insert(extent);
@@ -224,7 +225,8 @@ fn source_slot(entry: &CommitEntry) -> Option<SlotRef> {
     }
 }
 
-/// The copies that `node` must move.
+/// Describes the frames of `entries` as they lie in the memory of `node`. `from` has the present copies of each entry,
+/// and an entry without one on `node` is left out.
 pub(crate) fn copies_to_move(node: NodeId, entries: &[CommitEntry], from: &[Vec<ResolvedCopy>]) -> Vec<v1::MovedCopy> {
     let order = |(entry, copies): (&CommitEntry, &Vec<ResolvedCopy>)| {
         let copy = copies.iter().find(|copy| copy.region.node == node)?;

@@ -130,7 +130,7 @@ impl ReplenishPlanner {
         limits.watermarks = self.context.config.eviction;
         limits.job_bytes = pacer.job_bytes();
         limits.avoid = self.context.unusable_nodes();
-        // The builds that report a journal also serve `Replenish`.
+        // A node that reports no journal runs an older build, which cannot copy between nodes either.
         limits.capable = nodes.into_iter().filter(|node| self.context.liveness.journal(*node).is_some()).collect();
         limits.draining_extents = self.context.shard().reclaim.draining();
         limits.borrowable = borrowable.map(|(node, _)| *node).collect();

@@ -66,7 +66,8 @@ impl Detector {
                 tracing::warn!(?wait, "no data node is heard: waiting longer before declaring any dead");
             }
             let is_deaf = !findings.unheard.is_empty();
-            if is_deaf == before.unheard.is_empty() {
+            let was_deaf = !before.unheard.is_empty();
+            if is_deaf != was_deaf {
                 if is_deaf {
                     let nodes = &findings.unheard;
                     tracing::warn!(?nodes, "only other meta nodes hear these data nodes: transferring all leaderships");

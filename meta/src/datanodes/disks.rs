@@ -6,6 +6,9 @@
 //!
 //! An administrator can admit the waiting process instead. That consent is not replicated and ends with the process,
 //! so it never covers a later accident. The command repeats it until the node has reported its journal.
+//!
+//! The disk here is that of the journal, not the disk tier. An *instance* is the random ID of one process of a data
+//! node.
 
 use crate::{calls::refusals, config::MetaConfig, groups::Groups, members::change::wait_until_applied};
 use parking_lot::Mutex;
@@ -77,7 +80,8 @@ impl MissingDisks {
         self.waiting(node, now).map(|waiting| waiting.missing)
     }
 
-    /// Serves `ForgetDisk`.
+    /// Serves `ForgetDisk`, by which an administrator admits the waiting process. A request with instance 0 means
+    /// whichever process waits. The command repeats the call with the instance of the reply, until that is `done`.
     pub(crate) async fn forget(
         &self,
         groups: &Groups,

@@ -2,6 +2,9 @@
 //! is *deaf*: it hears fewer data nodes than another voter does.
 //!
 //! Decides only; `detector.rs` asks the peers and acts. Keeps *No needless death*.
+//!
+//! A data node's *silence* is the time since a meta node last heard it. It is dead once that exceeds the timeout on the
+//! directory's leader and on a majority of the voters. In an *outage*, this meta node hears no data node at all.
 
 use quarry_proto::v1::Silence;
 use quarry_raft::Term;
@@ -98,9 +101,10 @@ impl Judge {
     }
 
     fn check_hearing(&mut self, now: Instant, own: &Silences, poll: &Poll) {
-        let unheard: BTreeSet<NodeId> = poll.replies.iter().flat_map(|peer| self.lead_of(peer, own)).collect();
+        let unheard: BTreeSet<NodeId> = poll.replies.iter().flat_map(|peer| self.heard_only_by(peer, own)).collect();
         let is_behind = !unheard.is_empty();
-        if std::mem::replace(&mut self.was_behind, is_behind) && is_behind {
+        let was_behind = std::mem::replace(&mut self.was_behind, is_behind);
+        if was_behind && is_behind {
             self.deafness = Some((now, unheard));
         }
         // Deafness outlasts its cause, so that a flapping link does not move leaderships back and forth.
@@ -108,7 +112,7 @@ impl Judge {
     }
 
     /// The nodes that only `peer` hears, if they outnumber those that only this node hears.
-    fn lead_of(&self, peer: &Silences, own: &Silences) -> Vec<NodeId> {
+    fn heard_only_by(&self, peer: &Silences, own: &Silences) -> Vec<NodeId> {
         let pairs = || own.values().filter_map(|mine| Some((mine, peer.get(&mine.node)?)));
         // A node that has just crashed or returned reaches one meta node a period later than another. Three heartbeats
         // since this node's last one rule that out, whatever the period is.

@@ -2,6 +2,8 @@
 //!
 //! The shard plans the commands and this task proposes them. Each shard's leader reads the revocation list from its
 //! local directory replica.
+//!
+//! The removal of a pinned value that also has a valid copy is *deferred* until its pin ends.
 
 use crate::replica::hosted::{Hosted, PROPOSAL_TIMEOUT};
 use futures::future::join_all;
@@ -34,6 +36,7 @@ pub(crate) async fn run(directory: Arc<Hosted<Directory>>, shard: Arc<Hosted<Sha
     loop {
         changes.mark_unchanged();
         let number = directory.read(|state| state.revocations().map(|list| list.statement.number));
+        // The number of the revocation list and this node's term, or `None` if there is no list or it does not lead.
         let current = number.and_then(|number| Some((number, shard.leads().ok()?)));
         if current != scanned {
             (scanned, pause, due) = (current, Duration::ZERO, Instant::now());

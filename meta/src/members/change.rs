@@ -4,8 +4,8 @@
 //! derives the [`next_step`] of the groups that it leads from these two, so no coordination is needed and a new leader
 //! resumes where the last one stopped.
 //!
-//! `service/members` decides whether a change may begin. A node leaves the directory's group last, so that it can
-//! follow the change for as long as possible.
+//! `service/admin/members.rs` decides whether a change may begin. A node leaves the directory's group last, so that it
+//! can follow the change for as long as possible.
 
 use crate::{
     calls::refusals::{RETRY, not_ready},
@@ -100,6 +100,7 @@ impl fmt::Display for Step {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct View<'a> {
     pub(crate) members: &'a BTreeMap<RaftNodeId, Member>,
+    /// Whether the last change of `members` is known to be committed.
     pub(crate) settled: bool,
     pub(crate) leader: Option<RaftNodeId>,
     /// The lag of the joining node in entries. Known only on the leader, after the node has replied.
@@ -131,6 +132,7 @@ pub(crate) fn next_step(change: &MemberChange, view: View<'_>) -> Step {
             let old = RaftNodeId(old.0);
             let new = RaftNodeId(new.0);
             let votes = |node| view.members.get(&node).map(|member| member.voter);
+            // `None` is no member, `Some(false)` a learner, and `Some(true)` a voter.
             match (votes(new), votes(old)) {
                 (None, _) => Step::AddLearner { node: new, address: address.clone() },
                 (Some(true), None) if view.settled => Step::Done,

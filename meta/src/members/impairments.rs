@@ -155,7 +155,7 @@ impl Examiner {
             let peer = NodeId(peer.0);
             let asked = Instant::now();
             let wall_ms = peers.silences(peer, member.addr).await?.wall_ms;
-            // This process may have been paused since the reply.
+            // An older build reports no clock. A late reading is useless, because this process may have been paused.
             if wall_ms == 0 || asked.elapsed() >= REPLY_TIMEOUT {
                 return None;
             }
@@ -178,6 +178,7 @@ impl Examiner {
             Ok(Err(error)) => Some(error.to_string()),
             Err(_) => Some(DialError::Late(CONNECT_TIMEOUT).to_string()),
         };
+        // An attempt yields its error, so a success returns `None` here.
         attempt().await?;
         attempt().await.map(|why| Impairment::Connections { why })
     }

@@ -126,8 +126,8 @@ impl Stability {
         let settled = |node: &&RaftNodeId| {
             is_stable(*self.transfer_targets.entry((group, **node)).or_insert(now)) && term_is_stable
         };
-        let has_rested = |node: &&RaftNodeId| self.failed.get(*node).is_none_or(|(at, pause)| now >= *at + *pause);
-        eligible.iter().filter(settled).filter(has_rested).copied().collect()
+        let is_past_pause = |node: &&RaftNodeId| self.failed.get(*node).is_none_or(|(at, pause)| now >= *at + *pause);
+        eligible.iter().filter(settled).filter(is_past_pause).copied().collect()
     }
 }
 

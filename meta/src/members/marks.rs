@@ -1,4 +1,7 @@
 //! Converts the mark of a data folder to and from status reports. `quarry_raft` enforces the mark.
+//!
+//! A meta node votes only once a roster has marked its folder. A member that restarts on an empty folder has forgotten
+//! its votes and its log, so it stays unmarked and waits for an operator.
 
 use quarry_proto::v1;
 use quarry_raft::{FolderId, MarkStatus};

@@ -1,4 +1,6 @@
 //! Asks the other meta nodes for their `Silences`: which data nodes they miss, and what their clocks show.
+//!
+//! The failure detector and the check of this node's clock use it.
 
 use parking_lot::Mutex;
 use quarry_proto::{rpc, v1};
@@ -23,6 +25,8 @@ impl Peers {
         Self { trust, channels: Mutex::default() }
     }
 
+    /// Returns `None` if the peer does not reply in time. Its connection is then dropped, and the next call dials
+    /// again.
     pub(crate) async fn silences(&self, peer: NodeId, address: String) -> Option<v1::SilencesReply> {
         let open = self.channels.lock().remove(&peer);
         let dial = || Dialer::new(&self.trust, Expect::meta(peer), &address).ok().map(Dialer::connect_lazy);

@@ -3,6 +3,10 @@
 //! HEADs and changes alternate, and [`ObjectRecord::judge`] decides after each HEAD. A commit or a delete is sent once,
 //! after its request lease is replicated. A delete of the object does not interrupt it, so that an answered request
 //! always returns its lease.
+//!
+//! The uploader of the shard's leader runs it. An upload *stages* the object's parts in the origin, which returns a
+//! *receipt* for each. Its *commit* is the request that makes the origin assemble them. Every lease here is a request
+//! lease.
 
 mod single;
 
@@ -99,6 +103,8 @@ impl<I: AttemptIo> Attempt<'_, I> {
             && self.conclude(command).await.is_ok()
     }
 
+    /// Alternates HEADs and changes until the record needs no further step. If the origin has lost the staged parts,
+    /// they are staged again once.
     async fn reconcile(&self) -> Result<(), Stop> {
         let mut phase = self.start_single().await?;
         let mut may_restart = true;
@@ -124,6 +130,8 @@ impl<I: AttemptIo> Attempt<'_, I> {
         Ok(())
     }
 
+    /// Aborts the uploads that must no longer finish, including those of the key's earlier versions, and then sends a
+    /// HEAD.
     async fn head(&self) -> Result<Head, Stop> {
         let record = self.record()?;
         if record.needs_abort() {
@@ -207,7 +215,8 @@ impl<I: AttemptIo> Attempt<'_, I> {
         Ok(Phase::Deleted(failure.unwrap_or_else(|| without_effect("the origin still has the deleted object"))))
     }
 
-    /// Sends one commit or delete under a lease, and returns the lease if the request cannot take effect later.
+    /// Sends one commit or delete under a request lease, and gives the lease back if the request cannot take effect
+    /// later. Returns the request's failure, if any.
     async fn under_lease<F: Future<Output = ChangeResult>>(
         &self,
         request: OriginRequest,

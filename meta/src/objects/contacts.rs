@@ -1,7 +1,9 @@
-//! The data nodes that have just sent a HEAD for an upload. A small object may go through one without its own HEAD.
+//! Remembers the data nodes that have just sent a HEAD to a namespace's origin. Such a node may upload a small object
+//! without another HEAD, which saves a request.
 //!
-//! The HEAD dates the request lease. It also shows that the node and the origin are up, which matters because a request
-//! without a reply delays a later delete. Safety depends on neither.
+//! An upload needs two things from a HEAD. The origin's time in the reply is the start of its request lease. The reply
+//! also shows that the node and the origin are up, which matters because an unanswered upload delays a later delete
+//! until its lease ends. Safety depends on neither.
 
 use parking_lot::Mutex;
 use quarry_wire::ids::{NamespaceId, NodeId};

@@ -25,7 +25,7 @@ pub(crate) enum Cause {
     Origin(Kind),
     /// No data node took the call.
     Unreachable,
-    /// The holders of a page are away.
+    /// The holders of a page are down, recovering or do not answer.
     PageWaiting,
     /// No journal holds a page.
     PageLost,

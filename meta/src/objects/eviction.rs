@@ -2,6 +2,8 @@
 //!
 //! Journals are shared by all shards. Every meta node therefore selects victims from its replicas of all shards, and
 //! proposes those of the shards that it leads.
+//!
+//! A namespace is *unverified* while its folder origin may not be mounted on all data nodes. Its pages then stay.
 
 use crate::{
     calls::refusals,
@@ -92,7 +94,9 @@ async fn make_room(groups: &Groups, journals: &Journals, nodes: &BTreeSet<NodeId
         let before = wanted.clone();
         let listed = states.iter().enumerate().filter(|(index, _)| !is_own || leads[*index]);
         let victims = select(oldest_first(listed, &unverified), &mut wanted);
-        let exhausted: Vec<NodeId> = wanted.into_iter().filter(|it| before[&it.0] == it.1).map(|it| it.0).collect();
+        // A node is exhausted if no victim frees any of its bytes.
+        let unchanged = wanted.into_iter().filter(|(node, bytes)| before[node] == *bytes);
+        let exhausted: Vec<NodeId> = unchanged.map(|(node, _)| node).collect();
         (victims, exhausted)
     };
     // The task is cancelled only when the runtime shuts down.
@@ -184,6 +188,7 @@ pub(crate) async fn evict_for_quota(
         return Ok(());
     }
     let victims = shard.hosted.read(|state| {
+        // Nothing is evicted without a quota, or for a slot that exceeds the whole quota.
         let (used, limit) = state.quota_usage(namespace).filter(|(_, limit)| bytes <= *limit)?;
         let mut needed = used.saturating_add(bytes);
         let mut victims = Vec::new();

@@ -2,6 +2,9 @@
 //!
 //! Every meta node does so, because any may lead a shard. `identity` decides. From state version 9 on, the directory's
 //! leader records each identity; before, a meta node that restarts establishes it again.
+//!
+//! A folder origin is a shared file system that all data nodes mount. Its *identity* is an ID stored in it, by which a
+//! node tells it from an empty mount point or another folder.
 
 use super::{
     error::OriginError,

@@ -2,6 +2,9 @@
 //!
 //! Keeps *Verified folder*: a folder that the cluster has uploaded to takes its identity from the nodes that find uploads
 //! there. Any other gets it from one node, and keeps it only if all nodes then see it.
+//!
+//! The *identity* is an ID stored in the shared folder, by which a data node tells it from an empty mount point or
+//! another folder.
 
 use super::error::{Cause, OriginError};
 use quarry_proto::v1::{self, origin_failure::Kind};
@@ -39,8 +42,8 @@ pub(super) struct Folder {
 impl Folder {
     /// Takes the identity that the reports establish, if any.
     pub(super) fn adopt(&mut self) {
-        let has_witness = self.has_uploads && self.found().any(|(_, _, has_uploads)| has_uploads);
-        let counted = self.found().filter(|(_, _, has_uploads)| *has_uploads || !has_witness);
+        let are_uploads_found = self.has_uploads && self.found().any(|(_, _, has_uploads)| has_uploads);
+        let counted = self.found().filter(|(_, _, has_uploads)| *has_uploads || !are_uploads_found);
         let identities: BTreeSet<&str> = counted.map(|(_, identity, _)| identity).collect();
         let agreed = identities.first().filter(|identity| identities.len() == 1 && !identity.is_empty());
         let agreed = agreed.map(|identity| (*identity).to_owned());
@@ -114,8 +117,9 @@ impl Folder {
             return None;
         }
         if let Some((_, one, _)) = self.found().find(|(_, identity, _)| !identity.is_empty()) {
-            let nodes = |same| names(self.found().filter(|it| (it.1 == one) == same).map(|it| it.0));
-            return Some(format!("{} and {} see different folders; mount the same one", nodes(true), nodes(false)));
+            let agreeing = names(self.found().filter(|(_, identity, _)| *identity == one).map(|(node, ..)| node));
+            let differing = names(self.found().filter(|(_, identity, _)| *identity != one).map(|(node, ..)| node));
+            return Some(format!("{agreeing} and {differing} see different folders; mount the same one"));
         }
         if self.has_uploads {
             Some("no data node has found the uploaded objects there; mount the folder".to_owned())
@@ -124,6 +128,7 @@ impl Folder {
         }
     }
 
+    /// Each node that can use the folder, with the identity that it sees and whether it finds uploads there.
     fn found(&self) -> impl Iterator<Item = (NodeId, &str, bool)> {
         self.reports.iter().filter_map(|(node, report)| match report {
             Report::Found { identity, has_uploads } => Some((*node, identity.as_str(), *has_uploads)),

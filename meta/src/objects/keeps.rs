@@ -1,4 +1,6 @@
-//! Carries keeps between shards: a marker's leader adds its keeper to the named objects, and their leaders remove it.
+//! Suspends the TTLs of the objects that a marker names, for as long as the marker's upload is due. This is called
+//! *keeping* them. They may lie in other shards, so the marker's leader adds its keeper to them, and their own leaders
+//! remove it.
 //!
 //! Keeps *A due marker keeps its parts*. A leader releases a keeper only after the marker's shard has reported its end,
 //! so no outage ends a keep. Each shard lists the keepers of its objects, so a new leader simply continues.
@@ -28,7 +30,7 @@ pub(crate) struct KeepTerms<'a> {
     pub(crate) namespace: NamespaceId,
     /// `None` only looks for an expired object.
     pub(crate) keeper: Option<&'a Keeper>,
-    /// See [`Shard::first_expired`].
+    /// Whether a missing object counts as expired. See [`Shard::first_expired`].
     pub(crate) missing_counts: bool,
 }
 
@@ -111,11 +113,14 @@ impl Keeps {
 
     async fn release_if_ended(&self, shard: &HostedShard, keeper: &Keeper) -> Result<(), String> {
         let deadline = Instant::now() + PROPOSAL_TIMEOUT;
-        let home = keeper.marker.key.shard(keeper.marker.namespace, self.groups.shard_count());
-        let home = self.groups.shard(home).map_err(|it| it.to_string())?;
+        let marker_shard = keeper.marker.key.shard(keeper.marker.namespace, self.groups.shard_count());
+        let marker_shard = self.groups.shard(marker_shard).map_err(|it| it.to_string())?;
         let remote =
             |channel| async move { rpc::check_keeper(&keeper_message(keeper)).send(channel, Some(deadline)).await };
-        let reply = self.leaders.call(&home.hosted, check_keeper(home, keeper, deadline), remote, deadline).await?;
+        let reply = self
+            .leaders
+            .call(&marker_shard.hosted, check_keeper(marker_shard, keeper, deadline), remote, deadline)
+            .await?;
         while reply.ended && Instant::now() < deadline && shard.hosted.read(|state| state.lists_keeper(keeper)) {
             shard
                 .propose_object(ObjectCommand::Release(keeper.clone()), deadline)

@@ -1,4 +1,6 @@
 //! Calls from the leader of one shard to the leader of another, which may be this node.
+//!
+//! Markers need them, because the objects that a marker names may lie in any shard.
 
 use crate::{config::MetaConfig, replica::hosted::Hosted};
 use parking_lot::Mutex;
@@ -22,7 +24,7 @@ impl Leaders {
         Self { config, channels: Mutex::default() }
     }
 
-    /// Runs `local` if this node leads `shard`, and otherwise `remote` on a channel to its leader.
+    /// Runs `local` if this node leads the shard of `replica`, and otherwise `remote` on a channel to its leader.
     pub(super) async fn call<T, F: Future<Output = Result<T, Status>>>(
         &self,
         replica: &Hosted<Shard>,

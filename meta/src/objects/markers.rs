@@ -3,6 +3,8 @@
 //! Keeps *Parts precede their marker*. Every attempt begins with a whole round, so a new leader needs no state, and a
 //! part that was deleted since an earlier round is noticed. The local replicas of those shards may lag behind a
 //! delete, so their leaders answer.
+//!
+//! A marker's *parts* are the objects that it names. A `hold` here is the delay until the next round.
 
 use super::{
     attempt::Attempt,
@@ -70,7 +72,7 @@ impl Markers {
         if let Some(page) = shard.hosted.read(|state| state.lost_page(&record.id)) {
             status = status.and(NamedStatus::Unrecoverable(Detail::new(format!("page {page} is lost"))));
         }
-        let is_hopeless = matches!(status, NamedStatus::Unrecoverable(_)) && shard.supports(Feature::Keeps);
+        let is_unrecoverable = matches!(status, NamedStatus::Unrecoverable(_)) && shard.supports(Feature::Keeps);
         let (end, outcome) = match status {
             NamedStatus::Uploaded => {
                 return match attempt.run(start).await {
@@ -86,7 +88,7 @@ impl Markers {
                 }
                 metrics::objects::attempted(attempt.shard, "failed", 1);
                 let after = RETRY_SLOW;
-                let end = if is_hopeless {
+                let end = if is_unrecoverable {
                     UploadEnd::Unrecoverable { after, detail }
                 } else {
                     UploadEnd::Failed { after, detail }

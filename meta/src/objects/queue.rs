@@ -2,6 +2,9 @@
 //!
 //! During an outage one object at a time probes the origin, with backoff. Besides that, an object gets one attempt per
 //! request of a caller, so that its state shows the cause.
+//!
+//! The shard's uploader calls it. An object is *held* while it waits out a delay that only this queue knows, which
+//! saves a log entry for each repeated failure. That is unrelated to the hold that is its TTL.
 
 use super::error::{OriginError, RETRY};
 use crate::shard::objects::REQUESTED_MAX;

@@ -1,6 +1,9 @@
 //! Has the holders stage the parts of one upload, all holders at once.
 //!
 //! Staging has no time limit. Each call has one, and a holder fails a part that makes no progress.
+//!
+//! To *stage* a part is to send it to the origin, which returns a *receipt*. The attempt (`attempt.rs`) later presents
+//! all receipts to make the origin assemble the object. The data nodes' staging area plays no role here.
 
 use super::{
     error::{Cause, OriginError, RETRY},
@@ -132,6 +135,7 @@ impl Staging<'_> {
         loop {
             let pages = self.sources(number, &self.origins.silent_nodes())?;
             let mut held = pages_by_node(&pages);
+            // An empty object has no holders, so any node may stage its part.
             if pages.is_empty() {
                 held.extend(self.origins.live_nodes().into_iter().map(|node| (node, 0)));
             }
@@ -149,7 +153,7 @@ impl Staging<'_> {
                     Ok(receipt) => return Ok(receipt),
                     Err(failure) => failure,
                 },
-                () = self.until_away(node) => OriginError::new(Cause::PageWaiting, format!("{node} stopped answering")),
+                () = self.until_down(node) => OriginError::new(Cause::PageWaiting, format!("{node} stopped answering")),
             };
             tried.insert(node);
             tries += 1;
@@ -189,7 +193,7 @@ impl Staging<'_> {
         }
     }
 
-    async fn until_away(&self, node: NodeId) {
+    async fn until_down(&self, node: NodeId) {
         loop {
             sleep(4 * POLL).await;
             if !self.origins.live_nodes().contains(&node) {

@@ -61,6 +61,7 @@ pub(crate) struct Uploader {
 enum Work {
     Uploads,
     Markers,
+    /// Tombstones, and expired or conflicting objects, for which the origin may hold the remains of an upload.
     Checks,
 }
 
@@ -266,6 +267,7 @@ impl Attempts {
 }
 
 impl Work {
+    /// The queue of `record`, or `None` if nothing is due for it.
     fn of(record: &ObjectRecord) -> Option<Self> {
         let uploads = if record.is_marker() { Self::Markers } else { Self::Uploads };
         record.due_at?;

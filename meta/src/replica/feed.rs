@@ -34,6 +34,7 @@ pub(crate) async fn follow(directory: Arc<Hosted<Directory>>, shard: Arc<Hosted<
             None
         };
         if let Some(slice) = behind {
+            // Some changes take long to apply, so one entry may take only the start of the slice.
             let slice = shard.read(|state| state.first_part(slice));
             let deadline = Instant::now() + PROPOSAL_TIMEOUT;
             match shard.propose(ShardCommand::ApplyFeed(slice), deadline).await.map(|done| done.outcome) {

@@ -1,4 +1,7 @@
 //! The local replica of one Raft group, with its proposer and its leader clock.
+//!
+//! All handlers and background tasks read and change a group through [`Hosted`]. A *tick* is a command that only
+//! advances log time, so that grants and pins also expire in an idle group.
 
 use crate::{
     calls::refusals,

@@ -6,6 +6,9 @@
 //!
 //! The proposer also stamps each entry. It keeps the error rule of *Linearizable*: a refusal is definite if the entry
 //! never reached the log, and `Indeterminate` otherwise.
+//!
+//! A *planned* command, such as a grant, is derived from the state when its entry is built. Only one entry with such
+//! commands is in flight, so that each plan sees the effects of the earlier ones.
 
 use crate::{
     calls::refusals,
@@ -261,7 +264,8 @@ impl<S: Replicated> Driver<S> {
         }
     }
 
-    /// The command that opens `term`. Every entry repeats it until it is applied, because any of them may be the first.
+    /// The command that begins the branch of `term` in a shard's history, or `None` if none is needed. Every entry
+    /// repeats it until it is applied, because any of them may be the first.
     fn opening(&mut self, term: Term) -> Option<EncodedCommand<S>> {
         let known = self.term_id.filter(|(of, _)| *of == term).map(|(_, id)| id);
         let opening = |id| self.group.with(|machine, _| machine.state().opening(id));

@@ -1,4 +1,5 @@
-//! The names by which limited clients are admitted, from the local directory replica.
+//! Translates namespace IDs to names for the access check, from the local directory replica. A client's credentials may
+//! limit it to namespaces of certain names, but its requests carry only IDs.
 
 use crate::{calls::refusals, groups::Groups};
 use quarry_meta_state::{Directory, directory::namespaces::NAMESPACES_PER_GENERATION};
@@ -12,6 +13,8 @@ impl NamespaceNames for Groups {
         self.directory.read(|it| Some(it.namespace(id).or_else(|| it.deleted_namespace(id))?.name.clone()))
     }
 
+    /// Explains an ID that has no name here: either it will never have one, or this replica may lag and the client
+    /// should retry. Each generation has its own range of IDs.
     async fn discover(&self, id: NamespaceId) -> Result<String, Refusal> {
         let ended_generations = self.directory.read(Directory::generation).0.saturating_sub(1);
         // No namespace will get an ID of an ended generation, such as one that the restored backup lacked.

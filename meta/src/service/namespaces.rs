@@ -1,4 +1,7 @@
 //! The `Namespaces` service: changing, clearing and deleting namespaces. `space::purger` finishes the deletes.
+//!
+//! A *clear* drops a namespace's keys and keeps the namespace. The client calls each shard once per batch. *Leftovers*
+//! count the objects that are not uploaded yet, or whose state in the origin is not settled.
 
 use super::{
     control::{namespaces::check_quota, probe::at_one_index},

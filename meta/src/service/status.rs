@@ -80,6 +80,7 @@ impl StatusReporter {
                     duplicates: self.liveness.duplicates.of(NodeId(info.node), now),
                 }
             });
+            // This namespace needs the most data nodes for a put.
             let neediest = directory.namespaces().max_by_key(|it| (it.policy.least, it.policy.copies)).map(namespace);
             (directory.cluster().is_some(), directory.generation().0, data_nodes.collect(), neediest)
         });

@@ -134,7 +134,8 @@ pub(crate) fn check_readable(directory: &Directory, namespace: NamespaceId, keys
     check_values(directory, namespace).or_else(|refusal| if are_pages() { Ok(()) } else { Err(refusal) })
 }
 
-/// Tells a client to upgrade if it has missed the pages of a multipart object. It would report them as lost.
+/// Tells a client to upgrade if `keys` number the pages of a multipart object as if it had no parts. Only an older
+/// client asks for such keys, and it would report the pages as lost.
 pub(crate) fn check_part_tables(replica: &Hosted<Shard>, namespace: NamespaceId, keys: &[Key]) -> Result<(), Refusal> {
     let object = replica.read(|state| keys.iter().find_map(|key| state.read_without_table(namespace, key)).cloned());
     object.map_or(Ok(()), |object| {

@@ -1,8 +1,12 @@
-//! The values that callers want back from disk, and the order in which they load. All callers of a key share one load.
-//! Lookups, resolves and pins add keys, and the task in `copies/tier/loads.rs` serves them.
+//! The queue of `cache` values that callers want back from the disk tier, and the order in which they load. Lookups,
+//! resolves and pins add keys and wait for a limited time. The task in `copies/tier/loads.rs` serves the queue. All
+//! callers of a key share one load.
 //!
-//! Under overload, a plain queue serves only callers that are about to leave. Callers with time left therefore go
-//! first, in the order of their arrival and each from its first key, which is the head of a prompt.
+//! Under overload, a first-in-first-out queue would reach each key just as its caller times out, so every load would be
+//! wasted. Callers with time left therefore go first, in the order of their arrival. Each caller's keys keep their
+//! order, because a block of a prompt is useless without those before it.
+//!
+//! To *shed* a load is to give it up before it starts. Its callers wake, and count the value as a miss.
 
 use super::pending_loads::PendingLoads;
 use parking_lot::Mutex;
@@ -13,10 +17,10 @@ use tokio_util::sync::CancellationToken;
 
 /// A load may start for this long after its caller has left, so that the value is there for the next one.
 const WANTED_FOR: Duration = Duration::from_secs(5);
-/// Maximum keys per batch. Looking them up blocks applies.
+/// Maximum keys per batch. Planning a batch holds the replica's lock, during which no log entry can be applied.
 const BATCH_KEYS_MAX: usize = 512;
 
-/// The state of a key's latest caller, in order of priority.
+/// The rank of a load, by how much time its latest caller has left. A smaller value is more urgent.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Caller {
     /// More than half of its wait is left.
@@ -70,7 +74,8 @@ impl Pending {
 }
 
 impl DiskLoads {
-    /// Requests the loads for a caller that waits for `wait`. Each token is cancelled when its load ends or is shed.
+    /// Requests the loads for a caller that waits for `wait`. Returns one cancellation token per load, which fires when
+    /// the load ends or is shed. A key that does not fit into the queue gets neither a load nor a token.
     pub(super) fn request(
         &self,
         namespace: NamespaceId,
@@ -80,6 +85,7 @@ impl DiskLoads {
     ) -> Vec<CancellationToken> {
         let State { pending, arrivals } = &mut *self.state.lock();
         if !pending.has_room_for(keys.len()) {
+            // A full queue makes room by shedding the loads whose callers are late or gone.
             pending.finish_if(|load| !load.is_started && load.caller(now) != Caller::Early);
         }
         let late_at = now + wait / 2;
@@ -122,8 +128,8 @@ impl DiskLoads {
         batches
     }
 
-    /// Records that a job has taken `keys`, and must [`finish`](Self::finish) them. Returns when their last caller
-    /// leaves.
+    /// Records that a job has taken `keys`. The job must [`finish`](Self::finish) them. Returns the time at which their
+    /// last caller stops waiting, or `None` if none of them is pending.
     pub(crate) fn start<'a>(&self, namespace: NamespaceId, keys: impl IntoIterator<Item = &'a Key>) -> Option<Instant> {
         let pending = &mut self.state.lock().pending;
         let mut gone_at = None;
@@ -136,7 +142,7 @@ impl DiskLoads {
         gone_at
     }
 
-    /// Gives `keys` up, except those that a more urgent caller than `caller` has requested since.
+    /// Sheds the loads of `keys`, which were ranked as `caller`. A key stays if a new request has made it more urgent.
     pub(crate) fn shed(&self, namespace: NamespaceId, mut keys: Vec<Key>, caller: Caller, now: Instant) {
         let state = self.state.lock();
         keys.retain(|key| state.pending.get(namespace, key).is_some_and(|it| it.caller(now) >= caller));

@@ -1,4 +1,4 @@
-//! The requests to empty the disk tiers of retiring nodes. The handler of `DrainProgress` adds them, and the task in
+//! The requests to empty the disk tiers of drained nodes. The handler of `DrainProgress` adds them, and the task in
 //! `copies/tier/moves.rs` serves them.
 //!
 //! A request is not replicated. The administrator's command repeats it, so it also reaches a new leader.

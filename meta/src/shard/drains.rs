@@ -39,7 +39,7 @@ impl Drains {
     /// Keeps one tally of `term` for each of `nodes`, and no others.
     pub(crate) fn follow(&self, term: Term, nodes: &BTreeSet<NodeId>) {
         let mut tallies = self.0.lock();
-        tallies.retain(|node, (known, _)| *known == term && nodes.contains(node));
+        tallies.retain(|node, (tally_term, _)| *tally_term == term && nodes.contains(node));
         for node in nodes {
             tallies.entry(*node).or_insert_with(|| (term, Tally::default()));
         }
@@ -63,6 +63,10 @@ impl Drains {
 
     pub(crate) fn of(&self, term: Term, node: NodeId) -> Tally {
         let tallies = self.0.lock();
-        tallies.get(&node).filter(|(known, _)| *known == term).map(|(_, tally)| tally.clone()).unwrap_or_default()
+        tallies
+            .get(&node)
+            .filter(|(tally_term, _)| *tally_term == term)
+            .map(|(_, tally)| tally.clone())
+            .unwrap_or_default()
     }
 }

@@ -1,4 +1,7 @@
 //! Input to a shard's eviction task: reported shortages, the rate of grants and the recently leased values.
+//!
+//! The handlers of grants and reads, and the load tasks, report here. The task in `space/eviction.rs` takes the reports
+//! at the start of each round. A *shortage* is a slot that could not be granted, for lack of memory or quota.
 
 use crate::shard::recent::RecentLeases;
 use parking_lot::Mutex;
@@ -82,7 +85,8 @@ impl Eviction {
         *self.writer_waited.lock() = Some(Instant::now());
     }
 
-    /// Whether writers wait for memory. One wait counts for a lease, because short leases take that long to help.
+    /// Whether writers wait for memory, in which case the leader gives short leases. It stays true for the length of a
+    /// full lease after a wait, because the earlier leases take that long to end.
     pub(crate) fn writers_wait(&self) -> bool {
         self.writer_waited.lock().is_some_and(|at| at.elapsed() < LEASE_MAX)
     }

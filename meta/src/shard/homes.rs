@@ -2,6 +2,10 @@
 //!
 //! [`quarry_meta_state::shard::home`] decides. A new leader starts without history and learns it from its own grants
 //! and evictions.
+//!
+//! The handler of `Grant` calls this file. A *pool* describes the data nodes that can take slabs. A *seed*, the hash of
+//! a host or writer, selects a home set from it. A *cycle* is the order in which that set's nodes get slabs, and a
+//! *rotation* is one grant's place in the cycle.
 
 use super::eviction::Rate;
 use parking_lot::Mutex;
@@ -113,8 +117,8 @@ impl Homes {
     pub(crate) fn record_victims(&self, victims: impl IntoIterator<Item = (NodeId, LogTime)>) {
         let mut oldest = BTreeMap::new();
         for (node, last_used) in victims {
-            let known = oldest.entry(node).or_insert(last_used);
-            *known = last_used.min(*known);
+            let oldest_use = oldest.entry(node).or_insert(last_used);
+            *oldest_use = last_used.min(*oldest_use);
         }
         self.history.lock().victims.extend(oldest);
     }

@@ -149,7 +149,8 @@ impl HostedShard {
         Err(refusals::not_ready(format!("{} is at {position}, the request has seen {seen}", self.id), refusals::RETRY))
     }
 
-    /// Refuses a call about a durable namespace while the shard is halted, because its answer may be out of date.
+    /// Refuses a call about a durable namespace while the shard is halted. Witnesses have then shown that it has lost
+    /// changes, so its answer may be out of date.
     pub(crate) fn check_history(&self, namespace: NamespaceId) -> Result<(), Refusal> {
         let is_cache = |state: &Shard| state.namespace(namespace).is_some() && !state.is_durable(namespace);
         if !self.hosted.read(|state| state.is_halted() && !is_cache(state)) {
@@ -217,7 +218,8 @@ impl HostedShard {
         self.propose_and_unblock(term, command, victims.to_vec(), deadline).await
     }
 
-    /// Follows the leadership in `term`: starts its record of leases, and settles the evictions that failed in it.
+    /// Starts the record of leases for `term`, and unblocks the victims of evictions whose proposals have failed. Such
+    /// a proposal may still be applied, so its victims get no lease until a later entry is.
     pub(crate) async fn settle_leases(&self, term: Term) {
         self.hosted.read(|state| self.leases.enter(term, state));
         let victims = self.leases.take_in_doubt(term);
@@ -232,6 +234,8 @@ impl HostedShard {
         }
     }
 
+    /// Proposes `command`, and allows leases on `victims` again once it is applied. After a failure they stay blocked,
+    /// until the next round of eviction calls [`Self::settle_leases`].
     async fn propose_and_unblock(
         &self,
         term: Term,

@@ -26,7 +26,8 @@ pub(crate) struct ObjectWork {
     pub(crate) refused_deletes: RefusedDeletes,
     /// When a caller last polled for an upload that it waits for.
     awaited_at: Mutex<Option<Instant>>,
-    /// Likewise for a marker that names an object of this shard. It is not passed on, so it cannot sustain itself.
+    /// When the leader of an awaited marker last asked for an object of this shard. This shard's own markers do not
+    /// pass that urgency on, or two shards could keep each other urgent forever.
     awaited_by_marker_at: Mutex<Option<Instant>>,
     /// Held while an eviction is proposed.
     pub(crate) evicting: tokio::sync::Mutex<()>,

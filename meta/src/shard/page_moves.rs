@@ -1,4 +1,7 @@
-//! The repair jobs that move copies. Only the leader that started a job knows which node gives up its copy.
+//! The running repair jobs that move pages to even out the journals, instead of adding copies.
+//!
+//! Only the leader that started such a job knows its source. When the target offers the new pages, the handler of
+//! `ReportPages` looks the source up here, and proposes that it give up its copies.
 
 use parking_lot::Mutex;
 use quarry_meta_state::shard::{

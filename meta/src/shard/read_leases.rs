@@ -25,8 +25,9 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-/// The lease while writers wait, and the slowest transfer of a value that it still covers.
+/// The lease while writers wait. It lets slabs go cold sooner.
 const LEASE_SHORT: Duration = Duration::from_secs(1);
+/// A short lease is extended so that it covers the read of its largest value at this speed.
 const SLOW_READ_BYTES_PER_MS: u64 = 16 << 10;
 /// A raise starts at least this long before a lease would have to wait for it.
 const RAISE_LEAD: Duration = Duration::from_secs(2);
@@ -56,6 +57,7 @@ pub(crate) async fn read_leased<R>(
         let most = if shard.eviction.writers_wait() { short_lease(largest) } else { LEASE_MAX };
         let lease = lease(wanted.min(most), state.horizon(), now);
         if !lease.is_zero() && shard.leases.lease(state, &slabs, now, lease).is_err() {
+            // One of the slabs is a victim whose eviction is being proposed.
             return None;
         }
         Some((reply, lease))

@@ -2,6 +2,8 @@
 //!
 //! To drain an extent is to place no new slab in it. The reclaimer and compaction start such drains, and every planner
 //! of slabs skips the draining extents.
+//!
+//! A *starved* shard is one that has less memory than this one, and has failed an allocation.
 
 use crate::replica::hosted::Hosted;
 use parking_lot::Mutex;

@@ -9,6 +9,8 @@
 //!   term of this node ends it.
 //!
 //! Methods that take the [`Shard`] must run under the lock of the replica, so that no entry is applied meanwhile.
+//!
+//! To *block* a victim is to refuse leases on it. A slab is named by the `Ordinal` of its grant.
 
 use parking_lot::Mutex;
 use quarry_meta_state::{
@@ -66,9 +68,9 @@ impl Ledger {
 
     fn record(&mut self, slabs: &[Ordinal], at: LogTime, leased_until: Option<LogTime>) {
         for slab in slabs {
-            let known = self.slabs.entry(*slab).or_default();
-            known.last_used = known.last_used.max(at);
-            known.leased_until = known.leased_until.max(leased_until);
+            let slab_use = self.slabs.entry(*slab).or_default();
+            slab_use.last_used = slab_use.last_used.max(at);
+            slab_use.leased_until = slab_use.leased_until.max(leased_until);
         }
     }
 }

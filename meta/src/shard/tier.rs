@@ -2,6 +2,8 @@
 //!
 //! Lookups, resolves and pins call [`HostedShard::load_from_disk`] before they read the shard. It queues the values
 //! that are only on disk, and waits for them. A value that is still on disk after that wait is *late*.
+//!
+//! A client may repeat a lookup while its late values are still loading. [`Repeats`] links those calls.
 
 use super::{HostedShard, disk_loads::DiskLoads, disk_moves::DiskMoves, pending_loads};
 use parking_lot::Mutex;
@@ -37,8 +39,8 @@ impl TierWork {
     pub(crate) fn await_slabs(&self, slabs: impl IntoIterator<Item = Ordinal>, until: Instant) {
         let mut awaited = self.awaited.lock();
         for slab in slabs {
-            let known = awaited.entry(slab).or_insert(until);
-            *known = until.max(*known);
+            let awaited_until = awaited.entry(slab).or_insert(until);
+            *awaited_until = until.max(*awaited_until);
         }
     }
 
@@ -145,6 +147,7 @@ impl HostedShard {
         if let Some(meters) = self.meters(namespace) {
             meters.found_by_tier(memory, disk, missed);
         }
+        // Late values count as missed unless the caller asks again.
         if late > missed {
             DiskWait::Continues { loading: late }
         } else if before.on_disk.is_empty() && repeats.were_late.is_none() {

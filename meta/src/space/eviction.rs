@@ -169,6 +169,7 @@ impl Evictor {
             let shortest = scan_time * SHORTAGE_PAUSE_FACTOR;
             sleep(shortest).await;
             if timeout(PAUSE.max(scan_time * PAUSE_FACTOR) - shortest, shard.eviction.reported()).await.is_ok() {
+                // This wait has consumed a report's wake-up, so it is repeated for the top of the loop.
                 shard.eviction.request_round();
             }
         }
@@ -204,6 +205,7 @@ impl Evictor {
         }
         let mut expected = lending::expected_extents(&self.groups, shard.id);
         if state.is_evicting() {
+            // The shard's own cold slabs are free sooner than a donor's extent.
             expected.clear();
         } else if shortages.is_empty() && wanted.is_none() && !state.supports(Feature::ColdEviction) {
             // From version 9 on, a shard can be below its watermark before it counts as short, and still waits for
@@ -221,7 +223,7 @@ impl Evictor {
         }
         // A slab that is about to be spilled stays a little longer, and the disk tier is told to hurry.
         victims.retain(|victim| !shard.tier.grace.lock().postpone_eviction(&state, victim.grant.sequence, pace.now));
-        // The victims of a quota say nothing about their nodes.
+        // Home sets use the age of each node's victims. Those evicted for a quota say nothing about a node's memory.
         let slabs = victims.iter().filter_map(|victim| Some((state.grant_of(victim.grant)?, victim.last_used)));
         let for_memory = slabs.filter(|(grant, _)| !recent.at_quota.contains_key(&grant.namespace));
         let uses = for_memory.flat_map(|(grant, used)| grant.holders.iter().map(move |it| (it.region.node, used)));

@@ -1,5 +1,8 @@
 //! Finishes the deletes of namespaces: purges the shards that this node leads, and takes the directory's next step if
 //! it leads that. All progress is replicated, so a new leader simply continues.
+//!
+//! To *purge* a shard is to drop the namespace's keys there, one batch per command. A *released* object is one that a
+//! purge has dropped while its upload was not settled yet.
 
 use crate::{groups::Groups, replica::hosted::PROPOSAL_TIMEOUT, shard::HostedShard};
 use futures::future::join_all;

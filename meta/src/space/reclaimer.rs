@@ -1,6 +1,11 @@
 //! Returns extents to the directory, on the leaders of their shards.
 //!
 //! The timers and the drains in progress are local, and a new leader restarts them.
+//!
+//! One task per meta node does so, when other shards need the memory or it has long been idle. It prefers an extent
+//! that is *reclaimable*: empty, or empty after its quarantine. Otherwise it has one compacted, or evicts one for a
+//! *starved* shard, which has less memory and has failed an allocation. To *drain* an extent is to place no new slab in
+//! it. An extent is *in transit* while only one of the directory and the shard has applied its lending or return.
 
 use crate::{
     lending::{EXTENT_PROPOSAL_TIMEOUT, LENDINGS_AT_ONCE, PAUSE_FACTOR, shard_memory},

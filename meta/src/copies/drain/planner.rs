@@ -4,6 +4,9 @@
 //! It works in passes: a pass scans the shard, seals the open grants on the draining nodes, and executes the steps of
 //! [`Shard::plan_drain`] until the backlog is used up. The next pass finds every value that stayed, whether it was
 //! pinned, its job failed or an earlier leader had planned it.
+//!
+//! If the other nodes lack room, the pass borrows an extent, evicts their slabs (`Step::Evict`), or gives up the
+//! coldest values of the draining node itself (`Step::Drop`).
 
 use super::window::Window;
 use crate::{
@@ -49,8 +52,9 @@ use tokio::{
 
 /// Interval of the check for draining nodes.
 const POLL: Duration = Duration::from_millis(250);
-/// The pauses between passes that achieve nothing. Each is also at least this multiple of the scan time.
+/// The pauses between passes that achieve nothing.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
+/// Such a pause is also at least this multiple of the scan time.
 const PAUSE_FACTOR: u32 = 20;
 /// The pause of [`Step::Wait`].
 const WAIT_PAUSE: Duration = Duration::from_millis(50);
@@ -172,6 +176,7 @@ impl DrainPlanner {
                 Err(refusal) => break Err(refusal),
             }
         };
+        // Wait for all running jobs.
         pass.collect_jobs(|_| false).await;
         result
     }
@@ -180,7 +185,8 @@ impl DrainPlanner {
     async fn step(self: &Arc<Self>, pass: &mut Pass) -> Result<bool, Refusal> {
         let shard = self.context.shard();
         let at = shard.hosted.log_now()?;
-        // An extent must be seen in the directory or in the shard, so the limits are read before the state.
+        // The limits read the directory, and must do so before the shard is read. In the other order, an extent that is
+        // lent in between would appear in neither.
         let mut limits = self.limits(pass);
         let state: Shard = shard.hosted.frozen();
         limits.watermarks = state.watermarks_at(self.context.config.eviction, shard.eviction.pace(at));
@@ -220,7 +226,7 @@ impl DrainPlanner {
         limits.job_bytes = pass.window.job_bytes();
         limits.failing = self.context.unusable_nodes();
         limits.failing.extend(self.node_jobs.paused(Instant::now()));
-        // The builds that report a journal also serve `Replenish`.
+        // A node that reports no journal runs an older build, which cannot copy between nodes either.
         limits.incapable = self.context.groups.data_nodes();
         limits.incapable.retain(|node| self.context.liveness.journal_report(*node) == JournalReport::Absent);
         limits.draining_extents = shard.reclaim.draining();
@@ -324,7 +330,8 @@ impl DrainPlanner {
         Ok(values)
     }
 
-    /// Records the result of a complete pass.
+    /// Records the result of a complete pass for `DrainProgress`. A node is *settled* if the pass could do nothing for
+    /// it, and no open grant can add a value there.
     fn conclude(&self, pass: &Pass, nodes: &BTreeSet<NodeId>) {
         for node in nodes {
             let is_stuck = !pass.served.contains(node);

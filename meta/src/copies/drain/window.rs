@@ -10,10 +10,12 @@ const BYTES_MAX: u64 = 64 << 20;
 const JOBS_MAX: usize = 16;
 /// A job takes at most 1/N of the window, because it fetches only one piece at a time.
 const JOB_DIVISOR: u64 = 8;
-/// The window doubles with each round of quicker jobs, and halves with each round of slower ones.
+/// A job that ends sooner adds its size to the limit, so a whole window of such jobs doubles it.
 const QUICK: Duration = Duration::from_millis(400);
+/// A job that takes longer, or fails, subtracts half its size, so a whole window of such jobs halves the limit.
 const SLOW: Duration = Duration::from_secs(1);
 
+/// The running jobs of one drain pass with their bytes, and the current limit on those bytes.
 pub(super) struct Window {
     limit: u64,
     bytes: u64,

@@ -1,4 +1,6 @@
 //! Measures the journals for the repair task, which moves pages from the fuller ones to the emptier ones.
+//!
+//! A journal's *listed* bytes are those of the pages that the shards' catalogs record in it.
 
 use crate::{datanodes::liveness::NodeLiveness, groups::Groups};
 use quarry_meta_state::shard::durable::JournalUse;
@@ -23,6 +25,7 @@ pub(super) fn journals(
             // The file system may leave a journal less than its configured capacity.
             size_bytes: status.live_bytes.saturating_add(status.free_bytes).saturating_add(status.reserved_bytes),
             listed_bytes: listed.sum(),
+            // A slow journal counts as full, so that it receives no pages.
             free_bytes: if status.state() == State::Slow { 0 } else { status.free_bytes },
         };
         Some((node, journal))

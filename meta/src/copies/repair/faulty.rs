@@ -1,5 +1,7 @@
 //! Reports faulty but running holders to the shard, so that their copies stop counting and are replaced. The repair
 //! task calls it in every round.
+//!
+//! A holder is faulty if its journal has failed, or if it has no valid certificate.
 
 use crate::{
     datanodes::liveness::NodeLiveness,

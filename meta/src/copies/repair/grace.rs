@@ -1,6 +1,10 @@
 //! The holder grace: how long repair waits for a node to return with its pages.
 //!
 //! The timers are not replicated. A new leader restarts them, which delays a repair but never causes one.
+//!
+//! A node is *unrecovered* while it is down, or is *recovering*: up again, but without a finished inventory. A
+//! recovering node gets an extended grace to read its journal. Values with a single confirmed copy do not wait for
+//! that.
 
 use quarry_meta_state::shard::durable::{Census, RepairLimits};
 use quarry_wire::ids::NodeId;

@@ -27,7 +27,8 @@ use tokio::time::Instant;
 /// Long enough to copy the largest page between slow disks.
 const JOB_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// With `is_move`, the source gives up each copy that the target offers.
+/// Has the job's target copy the pages from its source. With `is_move`, the job evens out the journals, so the source
+/// gives up each copy that the target offers.
 pub(super) async fn run(shard: &HostedShard, holders: &Holders, job: &Job, is_move: bool) -> Outcome {
     let Route { source, target } = job.route;
     let Some(incarnation) = shard.hosted.read(|state| state.journal_incarnation(target)) else {
@@ -40,6 +41,7 @@ pub(super) async fn run(shard: &HostedShard, holders: &Holders, job: &Job, is_mo
             return Outcome::NotStarted;
         }
     };
+    // While this guard lives, the handler of the target's offers knows which node gives up its copies.
     let _move = if is_move { Some(shard.page_moves.begin(grant, source)) } else { None };
     let sources = job.pages.iter().map(|page| v1::HeldPage { node: source.0, page: Some(page.into()) }).collect();
     let message = v1::RepairPagesRequest { grant: Some(grant.into()), incarnation: Some(incarnation.into()), sources };
@@ -62,6 +64,7 @@ pub(super) async fn run(shard: &HostedShard, holders: &Holders, job: &Job, is_mo
     Outcome::Copied
 }
 
+/// Obtains the grant ID under which the target names its new pages.
 async fn grant(replica: &Hosted<Shard>) -> Result<GrantId, Refusal> {
     let command = ShardCommand::Durable(DurableCommand::GrantRepair);
     match replica.propose(command, Instant::now() + PROPOSAL_TIMEOUT).await?.outcome {

@@ -153,6 +153,7 @@ impl RepairPlanner {
             progress.absent = absent;
             progress.schedule.clear();
         }
+        // No scan is needed while recently planned repairs still wait.
         if now < progress.scan_at || progress.schedule.has_waiting() && !progress.is_balancing && !is_old {
             return;
         }
@@ -165,6 +166,7 @@ impl RepairPlanner {
         let began = Instant::now();
         let plan = scan(state, limits).await;
         progress.scan_at = now + POLL.max(began.elapsed() * PAUSE_FACTOR);
+        // An empty plan of repairs does not displace the waiting moves.
         if !plan.is_empty() || !progress.is_balancing {
             progress.planned_at = now;
             progress.is_balancing = false;
@@ -284,11 +286,13 @@ async fn scan(state: Shard, limits: RepairLimits) -> Vec<PlannedRepair> {
     spawn_blocking(move || state.plan_repairs(&limits)).await.unwrap_or_default()
 }
 
+/// Whether a value has too few copies, or still needs its copy on a node that is being evacuated.
 fn lacks_copies(state: &Shard, census: &Census) -> bool {
     census.under_replicated > 0
         || state.drained().any(|node| state.is_evacuating(node) && state.pages_on(node).needed > 0)
 }
 
+/// Whether the catalog records a page of the value on `node`.
 fn is_listed(state: &Shard, id: &VersionId, node: NodeId) -> bool {
     let located = state.locate(id.namespace, &id.key, &BTreeSet::new());
     located.is_some_and(|it| it.journaled.iter().any(|copy| copy.node == node))

@@ -1,4 +1,7 @@
 //! Divides a repair plan into jobs and decides which of them starts next.
+//!
+//! The repair task calls it. A job copies pages along one `Route`, from a source node to a target. A new copy counts
+//! only once the target has offered it and the shard *lists* it in its catalog. Until then it is an `Attempt`.
 
 use crate::copies::pauses::NodePauses;
 use quarry_meta_state::shard::durable::{PlannedRepair, RepairLimits, VersionId};

@@ -73,9 +73,10 @@ impl TierJobs {
     /// Runs one round over `batches`, the most urgent first. A key that is neither started nor shed stays queued.
     async fn serve(self: &Arc<Self>, loads: &mut Loads, batches: Vec<Batch>) {
         let shard = self.context.shard();
-        // The most urgent caller that waits for each node.
+        // For each node that could not start all its loads, the rank of the most urgent one. A lower rank value is more
+        // urgent.
         let mut overloaded: BTreeMap<NodeId, Caller> = BTreeMap::new();
-        let mut blocked = 0;
+        let mut blocked_batches = 0;
         for Batch { caller, namespace, mut keys } in batches {
             let node_of = |state: &Shard, key: &Key| state.loadable(namespace, key).map(|value| value.node);
             let is_shed = |node| overloaded.get(&node).is_some_and(|first| *first < caller);
@@ -85,7 +86,7 @@ impl TierJobs {
                     .read(|state| keys.extract_if(.., |key| node_of(state, key).is_some_and(is_shed)).collect());
                 shard.tier.loads.shed(namespace, shed, caller, Instant::now());
             }
-            if blocked == BLOCKED_MAX {
+            if blocked_batches == BLOCKED_MAX {
                 continue;
             }
             if let Err(refusal) = self.start_loads(loads, namespace, &mut keys).await {
@@ -93,7 +94,7 @@ impl TierJobs {
                 shard.tier.loads.finish(namespace, keys.drain(..));
             }
             if !keys.is_empty() {
-                blocked += 1;
+                blocked_batches += 1;
             }
             for node in shard.hosted.read(|state| Vec::from_iter(keys.iter().filter_map(|key| node_of(state, key)))) {
                 overloaded.entry(node).or_insert(caller);
@@ -111,6 +112,7 @@ impl TierJobs {
         let shard = self.context.shard();
         let mut failing = self.context.unusable_nodes();
         failing.extend(loads.nodes.paused(Instant::now()));
+        // A value that is no longer only on disk, or whose node is failing, gets no load. Its callers stop waiting.
         let is_unloadable =
             |state: &Shard, key: &Key| state.loadable(namespace, key).is_none_or(|value| failing.contains(&value.node));
         let unloadable: Vec<Key> =
@@ -126,6 +128,7 @@ impl TierJobs {
             let Ok(job) = proposed.await? else { break };
             let taken: BTreeSet<&Key> = plan.entries.iter().map(|entry| &entry.key).collect();
             keys.retain(|key| !taken.contains(key));
+            // Eviction spares the new slab while a caller still waits to read it.
             if let Some(gone_at) = shard.tier.loads.start(namespace, taken) {
                 shard.tier.await_slabs([job.grant.id.sequence], gone_at);
             }
@@ -135,6 +138,7 @@ impl TierJobs {
         Ok(())
     }
 
+    /// Plans one slab for some of `keys`, on a node outside `avoid`. Returns `None` if none of them finds room.
     fn plan_load(
         &self,
         namespace: NamespaceId,
@@ -146,7 +150,9 @@ impl TierJobs {
         let pace = shard.eviction.pace(at);
         let draining_extents = shard.reclaim.draining();
         Ok(shard.hosted.read(|state| {
-            // Eviction may keep no more than the reserve free, so loads compete with writers until those have to wait.
+            // The reserve is free memory that loads must leave to writers. Eviction may free no more than that, so a
+            // constant reserve could starve the loads. It applies only while writers wait, or if eviction is off (`low`
+            // is 0).
             let writers_go_first = shard.eviction.writers_wait() || self.context.config.eviction.low == 0;
             let reserve = if writers_go_first {
                 writers_reserve(state.watermarks_at(self.context.config.eviction, pace))

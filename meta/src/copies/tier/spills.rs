@@ -1,8 +1,10 @@
 //! Has data nodes write slabs to their disks, one job per node at a time, and records what they have written.
 //!
 //! The meta node starts one such task for each shard, active only on its leader. Each round updates the backlog from
-//! the shard's state, and gives every idle disk its next job. A stopping node spills its most recently used slabs
-//! first.
+//! the shard's state, and gives every idle disk its next job.
+//!
+//! A *stopping* node has begun an orderly stop. It spills its most recently used slabs first, and waits until every
+//! shard reports that nothing is left to spill.
 
 use super::{
     TierJobs,
@@ -69,6 +71,8 @@ impl TierJobs {
             };
             if leading.as_ref().is_some_and(|spills| Some(spills.term) != term) {
                 leading = None;
+                // This node spills no more in that term, so its gauges return to zero, and eviction stops waiting for
+                // disks.
                 metrics::tier::record(shard.id, 0, 0);
                 shard.tier.grace.lock().set_disks(SpillTargets::new());
             }
@@ -102,6 +106,7 @@ impl TierJobs {
         let log_now = shard.hosted.log_now().unwrap_or(LogTime(0));
         let in_use = |slab| {
             let used = shard.leases.of(slab).last_used;
+            // A new leader counts every slab as used at its election. Only a later use is a real one.
             used > shard.leases.inherited().last_used && used.after(IN_USE) > log_now
         };
         let rooms = shard.hosted.read(|state| {
@@ -113,6 +118,7 @@ impl TierJobs {
         let mut keeping_up = targets.clone();
         keeping_up.retain(|node, _| backlog.keeps_up(*node, memory_of(*node)));
         shard.tier.grace.lock().set_disks(keeping_up);
+        // While eviction is waiting for spills, a slab is due as soon as it is filled.
         backlog.set_hurried(shard.tier.grace.lock().is_hurried(log_now));
         let busy = nodes.busy(JOBS_PER_NODE_MAX);
         for (node, status) in statuses.iter().filter(|(node, _)| !busy.contains(node)) {
@@ -128,6 +134,7 @@ impl TierJobs {
             } else if let Some(stop) = stop_id(status)
                 && backlog.is_empty(*node)
             {
+                // The reply to the node's next heartbeat tells it that this shard is done.
                 shard.tier.record_spilled(*node, stop);
             }
         }
@@ -143,7 +150,8 @@ impl TierJobs {
         backlog.stop(&state, targets, node, &order, size_bytes / 4 * 3 / u64::from(self.context.groups.shard_count()));
     }
 
-    /// Returns the frames that are written and recorded, or `None` after a failure.
+    /// Has `node` write the job's frames to its ring, and records their positions in the shard. Returns the frames that
+    /// were written, or `None` if the call or the proposal has failed.
     async fn spill(&self, node: NodeId, job: SpillJob) -> Option<Vec<SpilledFrame>> {
         let source =
             |it: &SpilledFrame| v1::MovedCopy { region: it.region.0, offset: it.offset.0, ..frame(&it.header) };
@@ -159,6 +167,7 @@ impl TierJobs {
                 return None;
             }
         };
+        // The reply has one position per frame, in the order of the request.
         let mut positions = reply.positions.into_iter().map(written_position);
         let mut slabs = Vec::new();
         let mut written = Vec::new();

@@ -1,7 +1,7 @@
-//! `NewBackupKey`, and the refusal of plain backups.
+//! Answers `NewBackupKey`, and refuses to save an encrypted cluster's state into a plain backup.
 //!
-//! A backup must be encrypted if any meta node is, so the caller asks them all for a key. An older caller does not, and
-//! a plain node then asks its peers.
+//! A backup must be encrypted if any meta node is, so `raft-admin` asks them all for a key and then states the kind of
+//! its file. An older `raft-admin` does neither. A node without encryption then asks its peers itself.
 
 use crate::{config::MetaConfig, groups::Groups, members::peers::peer_deadline};
 use futures::future::join_all;

@@ -1,4 +1,6 @@
 //! Bootstrap: checks the plan, marks the founders' folders, forms the groups and writes the directory's first entries.
+//!
+//! An operator's `Bootstrap` call runs it on one of the *founders*, the first meta nodes of the cluster.
 
 use crate::{
     calls::{refusals, refusals::unexpected_outcome},

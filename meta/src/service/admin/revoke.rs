@@ -1,5 +1,6 @@
-//! `ApplyRevocations`: verifies a list, proposes it if it may follow the directory's, and waits briefly for the shards'
-//! purge.
+//! Answers `ApplyRevocations`, by which an operator installs a new signed list of revoked serials. The directory's
+//! leader verifies the list, and proposes it if it extends the current one. It then waits briefly until the shards have
+//! purged the copies that the revoked keys signed.
 
 use crate::{
     calls::refusals::unexpected_outcome, config::MetaConfig, datanodes::purge, groups::Groups,

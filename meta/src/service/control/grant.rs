@@ -1,5 +1,9 @@
 //! `Grant`, `GrantWith` and `GrantPages`: allocate a slab, and start lending, eviction or compaction if there is no
 //! room for it.
+//!
+//! Writers call them on a shard's leader. The last two are for durable values and for the pages of objects. Their
+//! `Terms` are a put's options, and their holders also need journal space. A *terminal* shortage is one that waiting
+//! cannot end, so the client does not retry.
 
 use crate::{
     calls::refusals::{self, unexpected_outcome},
@@ -131,6 +135,7 @@ impl Allocator {
             slots: SlotCount(request.slots),
             ttl,
         };
+        // Only a durable namespace has a policy here, so `None` means the class `cache`.
         let policy = shard.hosted.read(|state| policy_under(state, grant_request.namespace, terms))?;
         let is_full_cache = policy.is_none() && shard.hosted.read(Shard::is_evicting);
         let placement = self.placement(shard, &request, terms, contents, is_full_cache)?;
@@ -187,6 +192,8 @@ impl Allocator {
         })
     }
 
+    /// Chooses the writer's home set and its rotation. Returns `None` if free memory alone should choose the holders,
+    /// because all nodes share one network address.
     fn placement(
         &self,
         shard: &HostedShard,
@@ -245,7 +252,8 @@ impl Allocator {
         self.config.eviction.low > 0 && replica.read(|state| state.supports(Feature::ColdEviction))
     }
 
-    /// How far a `cache` writer may run ahead. One that does not state its need gets what it requests.
+    /// How much memory a `cache` writer may take beyond its present need. Returns `None` for no limit: if the writer
+    /// does not state its need, or the shard does not evict cold slabs.
     fn advance(&self, shard: &HostedShard, request: &v1::GrantRequest) -> Result<Option<Advance>, Refusal> {
         if request.needed_slots == 0 || !self.evicts_cold_slabs(&shard.hosted) {
             return Ok(None);
@@ -344,7 +352,8 @@ impl Allocator {
         }
     }
 
-    /// Returns the grant and the log time of its entry.
+    /// Plans and proposes the grant, and returns it with the log time of its entry. Without room, it borrows extents or
+    /// waits briefly for eviction, and then plans again.
     async fn plan_grant(
         &self,
         shard: &HostedShard,

@@ -124,6 +124,7 @@ async fn confirm_miss(
         if !is_miss(state) {
             return None;
         }
+        // This is the pin's period, not a Raft term.
         let term = PinTerm { duration, until: now.after(duration) };
         let pinned = Pinned { pin: None, term, keys: vec![Err(PinMiss::NotFound); keys.len()] };
         Some(AppliedCommand { at: state.log_time(), outcome: ShardOutcome::Pin(Ok(pinned)) })

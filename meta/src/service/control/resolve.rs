@@ -1,11 +1,19 @@
-//! `Resolve`: returns descriptors with a lease.
+//! Answers `Resolve`, by which a client learns where to read values. There are three kinds of call:
 //!
-//! A call that accepts the leader lease needs no message to a follower. Others share the next read-index round.
-//! Descriptors and the horizon are read at one applied index. A reply contains each batch and each Merkle hash only
-//! once. The leader records which slabs a leased reply describes.
+//! - A *leased* call gets descriptors and a read lease from the shard's leader, which records the leased slabs.
+//! - An *unleased* call (`lease_ms` is 0) asks the leader only which values exist.
+//! - A *stale* call is answered from any node's replica, which may lag. It gets no lease and loads nothing.
 //!
-//! A leased call loads durable values that are not in memory. If that fails or is slow, the reply lists them as found,
-//! but without copies. Any call but a stale one loads `cache` values from disk, and lists the late ones as absent.
+//! For the first two, the leader confirms that it still leads. If the `Confirmation` allows it, it relies on Raft's
+//! leader lease, which is unrelated to the read lease and needs no message. Otherwise it shares the next read-index
+//! round. It reads the descriptors and the lease horizon at one applied index.
+//!
+//! Both kinds load `cache` values from the disk tier, and list those that do not arrive in time as absent. A leased
+//! call also loads durable values. If that fails or is slow, the reply lists them as found but without copies, and the
+//! client reads them from a journal.
+//!
+//! Copies that a holder attested together share one signed *batch*. A reply contains each batch and each Merkle hash
+//! only once, and its copies refer to them by index. Pins and lookups build their replies here too.
 
 use crate::{
     groups::Groups,
@@ -58,25 +66,30 @@ pub(crate) async fn resolve(
     } else {
         shard.hosted.leads()?;
         shard.catch_up(request.seen, deadline).await?;
-        let wanted = Duration::from_millis(request.lease_ms.into());
+        let wanted_lease = Duration::from_millis(request.lease_ms.into());
         let left = deadline.saturating_duration_since(Instant::now());
-        let disk_timeout = if wanted.is_zero() { left.min(LEASE_MAX) } else { left.min(wanted) } / 2;
+        // The client counts its lease from its request, so loads get at most half of the lease and of the call's time.
+        let disk_timeout = if wanted_lease.is_zero() { left.min(LEASE_MAX) } else { left.min(wanted_lease) } / 2;
         shard.load_from_disk(namespace, &keys, |_| true, disk_timeout, Repeats::default()).await;
-        let reply = resolve_leased(shard, namespace, &keys, wanted, confirmation, deadline).await?;
+        let reply = resolve_leased(shard, namespace, &keys, wanted_lease, confirmation, deadline).await?;
         let is_unloaded = |item: &v1::Resolved| item.found && item.copies.is_empty();
-        if wanted.is_zero() || !reply.items.iter().any(is_unloaded) || !shard.hosted.read(|it| it.is_durable(namespace))
+        if wanted_lease.is_zero()
+            || !reply.items.iter().any(is_unloaded)
+            || !shard.hosted.read(|it| it.is_durable(namespace))
         {
             reply
         } else {
             let unloaded = keys.iter().zip(&reply.items).filter(|(_, item)| is_unloaded(item));
             let unloaded = unloaded.map(|(key, _)| key.clone()).collect();
-            shard.loads.load(Demand::Read, namespace, unloaded, load_deadline(wanted, deadline)).await;
-            resolve_leased(shard, namespace, &keys, wanted, confirmation, deadline).await?
+            shard.loads.load(Demand::Read, namespace, unloaded, load_deadline(wanted_lease, deadline)).await;
+            resolve_leased(shard, namespace, &keys, wanted_lease, confirmation, deadline).await?
         }
     };
     if reply.items.iter().all(|item| !item.found) {
         // Any hit proves that the namespace exists, so only a complete miss needs this check.
         groups.directory.read(|directory| check_readable(directory, namespace, &keys))?;
+        // An older client asks for the pages of a multipart object under the wrong keys. It is told to upgrade, because
+        // it would take the miss for a loss.
         check_part_tables(&shard.hosted, namespace, &keys)?;
     }
     if !request.stale && request.lease_ms > 0 {
@@ -86,19 +99,20 @@ pub(crate) async fn resolve(
     Ok(reply)
 }
 
+/// Reads `keys` as the confirmed leader, under a lease of at most `wanted_lease`, which may be zero.
 async fn resolve_leased(
     shard: &HostedShard,
     namespace: NamespaceId,
     keys: &[Key],
-    wanted: Duration,
+    wanted_lease: Duration,
     confirmation: Confirmation,
     deadline: Instant,
 ) -> Result<v1::ResolveReply, Refusal> {
     let read = |state: &Shard, now: LogTime| {
-        let usage = if wanted.is_zero() { None } else { Some((&shard.eviction.leased_values, now)) };
+        let usage = if wanted_lease.is_zero() { None } else { Some((&shard.eviction.leased_values, now)) };
         resolve_keys(state, &shard.trees, namespace, keys, usage)
     };
-    let (reply, lease) = read_leases::read_leased(shard, wanted, confirmation, deadline, read).await?;
+    let (reply, lease) = read_leases::read_leased(shard, wanted_lease, confirmation, deadline, read).await?;
     Ok(v1::ResolveReply { lease_ms: millis_u32(lease), ..reply })
 }
 
@@ -108,9 +122,11 @@ fn load_deadline(lease: Duration, deadline: Instant) -> Instant {
     now + READ_WAIT_MAX.min(lease.min(deadline.saturating_duration_since(now)) / 4)
 }
 
-/// Adds the revocation number and the directory's changes after `seen` to a reply.
+/// Adds the number of the current list of revoked serials to a reply, and the directory's changes after the caller's
+/// feed position `seen`.
 pub(crate) fn add_directory_changes(groups: &Groups, reply: &mut v1::ResolveReply, seen: Option<v1::Ordinal>) {
-    // Read the number first, so that the changes include that list if the caller lacks it.
+    // The number is read first. The changes are then at least as new, so they include the revocation list of that
+    // number if the caller lacks it.
     reply.revocations = groups.directory.read(|directory| directory.keyring().map_or(0, Keyring::revocation_number));
     reply.changes = messages::changes_since(groups, seen);
 }
@@ -125,7 +141,8 @@ fn resolve_keys(
     build_reply(state, trees, keys.iter().map(|key| readable(state, namespace, key)), usage)
 }
 
-/// The value of `key`, unless it is a `cache` value that is only on disk. A marker matters even without its bytes.
+/// The value of `key`, unless it is a `cache` value without a copy in memory. The marker of a cleared block group is
+/// the exception: its mere existence hides the group's blocks, so it is reported even without a copy.
 pub(super) fn readable(state: &Shard, namespace: NamespaceId, key: &Key) -> Option<Resolved> {
     state.resolve(namespace, key).filter(|it| !it.copies.is_empty() || state.is_durable(namespace) || is_marker(key))
 }
@@ -207,6 +224,8 @@ impl ReplyBuilder<'_> {
         }
     }
 
+    /// Describes one copy, and adds its batch and the hashes of its Merkle path unless the reply has them. Returns
+    /// `None` if the shard lacks the batch.
     fn copy(&mut self, copy: &ResolvedCopy) -> Option<v1::Copy> {
         let shared = match self.batches.entry(copy.batch) {
             Entry::Occupied(held) => held.into_mut(),

@@ -1,4 +1,8 @@
 //! `ListOrphans` and `DecideOrphans`: the versions that journals hold but a restored shard does not know.
+//!
+//! An administrator *adopts* an orphan, which makes it a value again, or *discards* it. After a restore, a namespace's
+//! number may belong to another namespace than the one that the orphan was written to. The protocol calls such an
+//! orphan `foreign`, and it cannot be adopted in place.
 
 use crate::{
     calls::refusals::{self, unexpected_outcome},
@@ -73,6 +77,7 @@ pub(crate) async fn decide(
         vec![if decision == OrphanDecision::Adopt { Err(OrphanRefusal::Unknown) } else { Ok(()) }; count]
     };
     tracing::info!(shard = shard.id.0, ?decision, versions = outcomes.iter().flatten().count(), "orphans decided");
+    // The reply has one text per requested orphan: the objection from above, or else the shard's. Empty means success.
     let mut refusals = outcomes.iter().map(|outcome| outcome.err().map(|why| why.to_string()).unwrap_or_default());
     let refusals = doubts.into_iter().filter_map(|doubt| doubt.or_else(|| refusals.next())).collect();
     Ok(v1::DecideOrphansReply { refusals })

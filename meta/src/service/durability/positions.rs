@@ -1,4 +1,8 @@
-//! Converts positions in a shard's history, and logs those that the leader cannot confirm.
+//! Detects from the data nodes' history positions that a shard has lost changes, as after a rollback of the meta nodes'
+//! folders. The handlers of `ReportPages` and `Heartbeat` call it.
+//!
+//! A node's *testimony* is the last position that it has stored, with the namespaces' names at that time. A *stray*
+//! page is one under a grant that the shard has never issued. Either can make the node a witness.
 
 use crate::{calls::refusals, shard::HostedShard};
 use quarry_meta_state::{
@@ -40,8 +44,9 @@ pub(super) fn next(state: &Shard, node: NodeId, held: Option<Position>) -> Optio
     Some(v1::HistoryPosition { shard: state.id().0, root, branch, changes, generation: generation.0, names })
 }
 
-/// Logs the testimony, with the first stray page among `offered`, unless it agrees with the local replica. Only the
-/// applied entry makes a witness, so a deposed leader's state cannot.
+/// Proposes the testimony to the shard, with the first stray page among `offered`, unless it agrees with the local
+/// replica. The state machine decides whether the node is a witness, because this replica may be that of a deposed
+/// leader.
 pub(crate) async fn judge(
     shard: &HostedShard,
     testimony: &Testimony,

@@ -1,4 +1,8 @@
-//! `ReportPages`: one step of a data node's offer dialogue. A report that changes nothing costs no log entry.
+//! Answers `ReportPages`, by which a data node reconciles its journal with a shard's catalog.
+//!
+//! The node offers pages, and names those that it has forgotten or dropped. The leader replies with a verdict for each
+//! offer, its orders to forget further pages, and the history position to store. A report that changes nothing costs no
+//! log entry.
 
 use super::positions;
 use crate::{
@@ -48,6 +52,7 @@ pub(crate) async fn report_pages(
         positions::judge(shard, testimony, &report.offered, deadline).await?;
     }
     shard.catch_up(seen, deadline).await?;
+    // If the offered pages complete a move between journals, the source gives up its copies.
     if let Some(command) = shard.page_moves.command(&report) {
         shard.hosted.propose(command, deadline).await?;
     }

@@ -1,5 +1,8 @@
 //! `OpenObjects` and `PublishObjects`. Each item runs like a call of its own, but all run at once: their commands thus
 //! share log entries, and their reads a read-index round.
+//!
+//! An open checks whether the origin already has the key. For many keys, one listing replaces their HEADs. An item
+//! without a reply has to be repeated in a call of its own.
 
 use super::ObjectsService;
 use crate::{calls::refusals, datanodes::holders::reply_deadline};

@@ -1,5 +1,7 @@
-//! The keys that not every origin can hold, and those of folders. Both need state version 10, and older clients must not
-//! meet them in a listing.
+//! Checks of unusual object keys, for the handlers of puts, deletes and listings.
+//!
+//! A key is *portable* if every kind of origin can hold it. A *folder* key ends with a slash and names an empty object.
+//! Folder keys and other unportable keys need state version 10, and older clients must not meet them in a listing.
 
 use crate::replica::hosted::Hosted;
 use quarry_meta_state::{Feature, Shard, shard::objects::ObjectTerms};

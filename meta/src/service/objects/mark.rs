@@ -1,7 +1,10 @@
-//! Makes the mark that a shard's reply gives a reader for its request to the origin.
+//! Makes the *miss mark* of a `StatObjects` reply, which the reader passes to a data node for a read-through.
 //!
-//! A data node shares a reply of the origin among the callers of one mark, and cannot verify marks. A reader that knew
-//! the next mark could thus have an object cached under it before its delete. The tag makes marks unpredictable.
+//! The mark has the shard's count of deletes. A data node uses a cached reply of the origin only for readers with the
+//! same mark, so a read after a delete never gets a reply from before it.
+//!
+//! The data node cannot verify marks. A reader that knew the next one could thus have an object cached under it before
+//! its delete. The tag, a hash with this meta node's secret, makes marks unpredictable.
 
 use quarry_proto::v1;
 use quarry_wire::ids::ShardId;

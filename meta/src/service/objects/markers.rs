@@ -1,4 +1,8 @@
-//! The calls about the lists of markers.
+//! The calls about the list of objects that a marker names.
+//!
+//! A writer sends the list in pieces (`NameObjects`), and clients read it (`ListNamed`). The marker's leader asks the
+//! shards of those objects to upload them (`PersistNamed`) and to *keep* them, which suspends their TTLs (`KeepNamed`).
+//! Those shards ask back whether that is still needed (`CheckKeeper`). `CountPuts` counts the open puts under a prefix.
 
 use super::{ObjectsService, records::require_feature, refused, sessions::propose_for_session};
 use crate::{

@@ -1,4 +1,8 @@
 //! The calls of a multipart upload after its `OpenObject`. Any writer may make them, not only the one that opened it.
+//!
+//! Each attempt at a part reserves a range of page numbers, and is named by its first page. A *twin* is an earlier
+//! attempt with the same length and checksum, whose bytes the writer may compare with its own. The *part table* of a
+//! completed object tells readers the first page and the length of each part.
 
 use super::{
     ObjectsService,
@@ -126,6 +130,7 @@ impl ObjectsService {
         let done = propose(shard, &id, step, deadline).await?;
         let wrong_part = match done.outcome {
             Err(ObjectRefusal::WrongPart(number)) => number,
+            // The shard says only that the parts differ, so the leader finds the first one that does.
             Err(ObjectRefusal::OtherParts) => {
                 let recorded = shard.hosted.read(|state| recorded_parts(state, &id)).unwrap_or_default();
                 let recorded: BTreeMap<_, _> = recorded.into_iter().map(|part| (part.number, part)).collect();

@@ -1,4 +1,8 @@
 //! The checks of a put in a namespace with the option overwrite.
+//!
+//! The handlers in `sessions.rs` call them. A put's *terms* have its condition: the key may have `Any` object, must be
+//! `Absent`, or must have a `Version`. `Found` is a version that only the origin has. `in_origin` bounds the versions
+//! there that the shard does not know. An object without a version is another program's, and is never replaced.
 
 use super::{
     ObjectsService,

@@ -1,4 +1,5 @@
-//! The calls about manifests and tombstones. The reads share read-index rounds with `Resolve`.
+//! Answers `StatObjects`, `PersistObjects`, `DeleteObjects` and `ListObjects` on a shard's leader. A *record* is an
+//! object manifest or a tombstone. The reads share read-index rounds with `Resolve`.
 
 use super::{
     ObjectsService,
@@ -129,6 +130,7 @@ impl ObjectsService {
         keys.iter().try_for_each(|key| keys::check_version(&shard.hosted, key))?;
         let found = request.found.map(|found| admit_found(&shard.hosted, found, &caller)).transpose()?;
         let id = |key: &ObjectKey, version| ObjectId { namespace, key: key.clone(), version };
+        // `found` is the version of an object that only the origin has. `only` limits the delete to one version.
         let command = match (found, request.only, &keys[..]) {
             (None, None, _) => ObjectCommand::Delete { request: request_id, namespace, keys: keys.clone() },
             (Some(found), None, [key]) => ObjectCommand::DeleteFound { request: request_id, object: id(key, found) },
@@ -236,7 +238,8 @@ pub(super) async fn supports(replica: &Hosted<Shard>, feature: Feature, deadline
 fn admit_found(replica: &Hosted<Shard>, found: v1::OriginObject, caller: &Caller) -> Result<Version, Refusal> {
     require_feature(replica, Feature::OriginDeletes, "delete an object that only the origin has")?;
     let version = found.version.map(Version::try_from).transpose()?.unwrap_or_else(|| foreign_version(&found.etag));
-    // Judged by the version, so that a writer cannot pass a foreign one as Quarry's.
+    // Another program's object gets a version with clock 0. The check uses that clock, so that a writer cannot evade it
+    // by stating such a version itself.
     if version.clock.0 == 0 {
         caller.is_admin("DeleteObjects of another program's object")?;
     }

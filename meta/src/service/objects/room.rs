@@ -1,4 +1,7 @@
 //! `ReserveRoom`: the directory leader shares room among the puts of all shards.
+//!
+//! The room is journal space and quota. A client reports its put's progress regularly, and is told to proceed, to wait,
+//! or to *give way*: to fail, so that another put can finish. `space/journals/reservations.rs` decides.
 
 use super::ObjectsService;
 use crate::{

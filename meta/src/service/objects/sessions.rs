@@ -1,4 +1,7 @@
 //! `OpenObject`, `RenewObject`, `AbortObject` and `PublishObject`: the session of one put.
+//!
+//! The open checks the key in the shard, and by a HEAD in the origin. If the origin is unavailable and the client
+//! allows it, the put goes on *unchecked*, and its upload finds any conflict later.
 
 use super::{
     ObjectsService, keys,
@@ -132,6 +135,7 @@ impl ObjectsService {
     ) -> Result<KeyCheck, Refusal> {
         let known = shard.hosted.read(|state| state.object(object.namespace, &object.key).cloned());
         let needs_free_key = replace.is_none_or(|it| it.condition == Condition::Absent);
+        // An object without pages exists only in the origin. If it has vanished there, the recheck frees its key.
         if let Some(record) = known.filter(|record| needs_free_key && !record.has_pages())
             && let Some(failure) = Box::pin(self.recheck(shard, &record, deadline)).await?
             && needs_check
@@ -174,7 +178,8 @@ impl ObjectsService {
             }),
             Err(failure) if failure.cause == Cause::Origin(Kind::Unavailable) && !needs_check => {
                 *replace = terms.and_then(|it| overwrite::unchecked(it, object.version));
-                if replace.is_some() == terms.is_some() { Ok(KeyCheck::Unanswered) } else { not_checked(failure) }
+                let needs_origin = terms.is_some() && replace.is_none();
+                if needs_origin { not_checked(failure) } else { Ok(KeyCheck::Unanswered) }
             }
             Err(failure) => not_checked(failure),
         }

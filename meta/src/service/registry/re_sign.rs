@@ -2,6 +2,9 @@
 //!
 //! The leader verifies the caller's identity and the signatures, which the state machine cannot. Keeps *Nothing
 //! unsigned*.
+//!
+//! A *batch* is a set of attestations under one signature. The data node calls `AdmitCertificate`, lists the batches
+//! that its other keys have signed (`Batches`), and sends new signatures for them (`Resign`).
 
 use crate::{
     calls::{refusals, refusals::unexpected_outcome},

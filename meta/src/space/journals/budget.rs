@@ -1,4 +1,8 @@
-//! The limits on the pages of puts, and the room under each. No I/O.
+//! Calculates whether the pages of an object fit under a limit. It does no I/O: `outlook.rs` measures the room, and
+//! `reservations.rs` decides which puts start.
+//!
+//! A [`Budget`] here is the room in bytes under one [`Constraint`]. It is divided into places, such as journals, and
+//! the copies of a page must go to different places.
 
 use super::admission::{JOURNALS, UNUPLOADED};
 use crate::replica::grants::QUOTA;

@@ -1,4 +1,8 @@
 //! Measures the room for one put, from the journals' reports and the local replicas of all shards.
+//!
+//! The handler of `ReserveRoom` calls it. The result has one `Budget` of bytes for each limit on the put: the journals'
+//! share for pages that await an upload, their whole size, and the quota. A put's *rivals* are the other open puts. One
+//! *gives way* by failing, so that another can finish.
 
 use super::{
     Journals, Outlook,

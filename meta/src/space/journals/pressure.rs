@@ -1,4 +1,7 @@
 //! Decides how much room the eviction of uploaded objects should make in each journal.
+//!
+//! Grants record a *demand* when a slot does not fit. The evictor (`objects/eviction.rs`) reads the shortfalls, and
+//! records a node as *exhausted* if it finds nothing to evict there.
 
 use parking_lot::Mutex;
 use quarry_proto::v1;
@@ -67,10 +70,10 @@ impl Pressure {
         let room = status.free_bytes.saturating_add(status.reserved_bytes);
         let size = room.saturating_add(status.live_bytes);
         // The largest value should always fit, unless that leaves a small journal no room for a cache.
-        let low = (size / 8).max((size / 4).min(EXTENT_BYTES + RECORD_OVERHEAD_BYTES));
+        let low_watermark = (size / 8).max((size / 4).min(EXTENT_BYTES + RECORD_OVERHEAD_BYTES));
         let demand = self.demands.lock().get(&node).filter(|(_, until)| now < *until).map_or(0, |(cost, _)| *cost);
-        if room < low {
-            shortfalls.shared.insert(node, low + size / 16 - room);
+        if room < low_watermark {
+            shortfalls.shared.insert(node, low_watermark + size / 16 - room);
         } else if room < demand && demand <= size {
             shortfalls.own.insert(node, demand - room);
         }

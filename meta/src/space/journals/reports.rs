@@ -3,6 +3,9 @@
 //!
 //! Heartbeats report the free space, so it can be out of date. The leader therefore queries the data nodes before it
 //! refuses a grant: a put that follows a delete must find the freed space.
+//!
+//! A refusal is final unless enough journals are *uncertain*, which means that they may soon have more room. That holds
+//! for a node that has not answered, has evictable objects, or has yet to carry out orders to forget pages.
 
 use super::{Candidates, Shortfalls, pressure::Pressure};
 use crate::{
