@@ -45,6 +45,7 @@ impl Budget {
 
     /// Like [`reserve`](Self::reserve), for a request that keeps all its bytes in memory.
     pub(crate) async fn reserve_whole(&self, bytes: u64) -> S3Result<OwnedSemaphorePermit> {
+        // A put reserves twice its length.
         self.take(bytes.min(self.shared_bytes), bytes <= 2 * SMALL_BYTES_MAX).await
     }
 

@@ -1,6 +1,9 @@
 //! The trait of an origin, with its arguments and results.
 //!
 //! Data nodes call the trait. `s3`, `azure` and `folder` implement it.
+//!
+//! An upload *stages* the parts of an object, which stay invisible, and gets a *receipt* for each. Its *commit* is the
+//! request that makes the origin create the object from them.
 
 use bytes::Bytes;
 use futures::{future::BoxFuture, stream::BoxStream};

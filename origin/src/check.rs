@@ -1,4 +1,7 @@
 //! Tries each kind of request against an origin, for `quarry origin check`.
+//!
+//! The *probe* is the small object that the check writes. An upload *stages* its bytes, and then *commits* them, which
+//! creates the object. *Create-once* means that the origin refuses a commit to a key that is taken.
 
 use crate::{
     Change, FailureKind, HeadReply, ListRequest, Origin, OriginError, OriginTime, Part, Revision, Upload,

@@ -1,4 +1,7 @@
 //! Rules that all origins share.
+//!
+//! S3, Azure and folders store an object's version, checksum and MD5 in the same text forms, and verify a part in the
+//! same way. A *receipt* is what an origin returns for a part, and what the upload's final request must present.
 
 use crate::{FailureKind, OriginError, OriginTime, Part, Upload};
 use bytes::Bytes;

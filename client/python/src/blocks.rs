@@ -1,4 +1,8 @@
 //! The block client behind all engine adapters: lends Python's memory to the jobs of [`BlockClient`].
+//!
+//! A *job* is one lookup, load or store. Its method returns a `Call`, which Python waits for. The `Registry` has the
+//! engine's pool of memory, and to *pin* that is to lock it for an RDMA card. `Loans` tracks the buffers of one job, so
+//! that a cancellation can wait for them.
 
 use crate::{
     arguments::{Settings, seconds, with_key_bytes},
@@ -117,7 +121,8 @@ impl Blocks {
             shared.pin().await;
             let (buffers, refusal) = shared.lend(&loans, &blocks).map_or_else(|it| (vec![], Some(it)), |it| (it, None));
             // Without buffers the load misses at once, and still counts as a job.
-            let Outcome { ok, error } = load.read_into(buffers).await.1.into();
+            let (_, outcome) = load.read_into(buffers).await;
+            let Outcome { ok, error } = outcome.into();
             Ok(Outcome { ok, error: refusal.or(error) })
         })
     }

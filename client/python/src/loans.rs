@@ -1,4 +1,9 @@
 //! Lends Python's memory to the client, and takes it back from a cancelled call.
+//!
+//! Transfers use Python's buffers in place: a put reads a *source*, and a get writes a *target*. A transfer can outlive
+//! its cancelled future, so `Loans` tracks the buffers of one call until the client has let go of them.
+//!
+//! A `Region` here is memory that the application has registered, and to *pin* it is to lock it for an RDMA card.
 
 use crate::{failure::Exception, memory::Exported};
 use bytes::Bytes;
@@ -136,6 +141,7 @@ impl Loans {
     /// Lends `memory` to a get.
     pub(crate) fn target(&self, client: &Client, registry: &Registry, memory: Exported) -> Result<Buffer, Exception> {
         let length = memory.len();
+        // A buffer outside the registered memory becomes a pool of its own.
         let found = registry.find(client, &memory.addresses()).or_else(|| Some((memory.into_pool()?, 0)));
         let (pool, start) = found.ok_or_else(|| Exception::invalid("the buffer is empty"))?;
         let range = start..start + length;
@@ -151,6 +157,7 @@ impl Loans {
     pub(crate) fn reclaim(&self) {
         let lent = self.0.lock();
         poll_for(COPY_GRACE, || Arc::strong_count(&lent.sources) == 1);
+        // A read owns its range of the pool, so the range can be taken again only after the read has ended.
         let is_free = |LentRange { pool, range }: &LentRange| {
             pool.upgrade().is_none_or(|pool| pool.take_range(range.clone()).is_some())
         };

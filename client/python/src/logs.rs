@@ -35,18 +35,19 @@ pub(crate) fn open_log(filter: &str) -> PyResult<(RawFd, u8)> {
         Err(_) => filter.parse().map_err(Exception::invalid)?,
     };
     let levels = targets.iter().map(|(_, level)| level).chain(targets.default_level());
-    let most = levels.max().unwrap_or(LevelFilter::OFF);
+    let most_verbose = levels.max().unwrap_or(LevelFilter::OFF);
     let (sender, receiver) =
         socketpair(AddressFamily::UNIX, SocketType::DGRAM, SocketFlags::CLOEXEC, None).map_err(io::Error::from)?;
     SOCKET.store(sender.into_raw_fd(), Ordering::Release);
     // Spans cost time on every call, so only those who debug get them.
     let is_wanted = move |it: &Metadata<'_>| {
-        targets.would_enable(it.target(), it.level()) && (it.is_event() || most >= LevelFilter::DEBUG)
+        targets.would_enable(it.target(), it.level()) && (it.is_event() || most_verbose >= LevelFilter::DEBUG)
     };
     let lines = fmt::layer().without_time().with_level(false).with_ansi(false).with_writer(Socket);
-    let subscriber = tracing_subscriber::registry().with(lines).with(filter_fn(is_wanted).with_max_level_hint(most));
+    let subscriber =
+        tracing_subscriber::registry().with(lines).with(filter_fn(is_wanted).with_max_level_hint(most_verbose));
     let _: Result<(), _> = tracing::subscriber::set_global_default(subscriber);
-    Ok((receiver.into_raw_fd(), number(most.into_level().unwrap_or(Level::ERROR))))
+    Ok((receiver.into_raw_fd(), number(most_verbose.into_level().unwrap_or(Level::ERROR))))
 }
 
 const fn number(level: Level) -> u8 {

@@ -1,4 +1,7 @@
 //! The native class behind Python's namespace of values. `quarry_store` calls its operations in their batch forms.
+//!
+//! Each operation returns a `Call`, which Python waits for. `ProcessLocal::get` fails in a forked child, where
+//! `inherited` still reads plain fields.
 
 use crate::{
     arguments,
@@ -23,7 +26,8 @@ impl Namespace {
     }
 
     fn handle(&self) -> Result<quarry_client::Namespace, Exception> {
-        Ok(self.0.get()?.0.clone())
+        let (namespace, _) = self.0.get()?;
+        Ok(namespace.clone())
     }
 
     fn reader(&self, fresh: bool) -> Result<quarry_client::Namespace, Exception> {
@@ -80,7 +84,8 @@ impl Namespace {
     ) -> PyResult<Call> {
         let namespace = self.reader(fresh)?;
         let read = move |batch| async move { namespace.get_into_many(batch).await };
-        self.0.get()?.1.get_into(arguments::keys(&keys)?, &buffers, timeout, read)
+        let (_, connection) = self.0.get()?;
+        connection.get_into(arguments::keys(&keys)?, &buffers, timeout, read)
     }
 
     fn exists(&self, key: &Bound<'_, PyAny>, timeout: Option<f64>) -> PyResult<Call> {

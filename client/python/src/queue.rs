@@ -1,4 +1,7 @@
 //! A completion queue with an event fd, for asyncio and for engines.
+//!
+//! Python submits each `Call` with a *tag*, any object by which it recognises the call. When the fd becomes readable,
+//! it drains the tags and takes the results from their calls.
 
 use crate::{
     call::Call,

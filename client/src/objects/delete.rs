@@ -1,6 +1,10 @@
 //! Deletes objects and waits for their tombstones to end.
 //!
 //! This implements `Objects::delete` and `Objects::delete_prefix`.
+//!
+//! A delete replaces the shard's object with a tombstone, which ends once the origin no longer has the object. An
+//! object that only the origin has needs the option `include_origin_only`: the client finds it by a HEAD, and names it
+//! to the shard.
 
 use super::{
     Objects,
@@ -53,6 +57,7 @@ pub(crate) async fn delete_prefix(objects: &Objects, prefix: &[u8]) -> Result<Pr
             break;
         }
     }
+    // The prefix `step-10` also matches `step-100/`, which is another checkpoint and must stay.
     let spared = keys.extract_if(.., |key| is_of_other_step(prefix, key.as_str())).collect();
     // Markers go first, so that an interrupted delete leaves no checkpoint that only looks complete.
     let (markers, others): (Vec<_>, Vec<_>) = keys.into_iter().partition(|key| is_marker(key.as_str()));
@@ -71,9 +76,10 @@ pub(crate) async fn delete(objects: &Objects, key: ObjectKey) -> Result<Deletion
         return Box::pin(delete_if(objects, key)).await;
     }
     let own = delete_once(objects, key.clone(), Target::Any).await?;
-    // Reads would still return the origin's object, also one that the deleted object has hidden.
-    let is_open = own == Deletion::NotFound || own == Deletion::Done && objects.options.include_origin_only;
-    if !is_open || !asks_origin(objects, &key) {
+    // The origin may have an object that the shard does not know, which reads would return from now on.
+    let may_remain_in_origin =
+        own == Deletion::NotFound || own == Deletion::Done && objects.options.include_origin_only;
+    if !may_remain_in_origin || !asks_origin(objects, &key) {
         return Ok(own);
     }
     let deadline = objects.limit()?.step();
@@ -82,7 +88,7 @@ pub(crate) async fn delete(objects: &Objects, key: ObjectKey) -> Result<Deletion
         return Ok(own);
     }
     let Some(stat) = objects.origin().stat_fresh(&key, lookup.mark, deadline).await? else { return Ok(own) };
-    let found = admit_found(objects, stat)?;
+    let found = check_origin_delete(objects, stat)?;
     match delete_once(objects, key, Target::AnyOr(&found)).await? {
         // An older meta node has ignored the origin's object.
         Deletion::NotFound => Err(ObjectError::ClusterTooOld),
@@ -95,6 +101,7 @@ async fn delete_if(objects: &Objects, key: ObjectKey) -> Result<Deletion, Object
     let ObjectOptions { if_version, if_etag, .. } = &*objects.options;
     if let Some(version) = *if_version {
         match delete_once(objects, key.clone(), Target::Version(version)).await {
+            // The shard does not have this version, but the origin may.
             Ok(Deletion::NotFound) | Err(ObjectError::VersionMismatch { .. }) => {}
             result => return result,
         }
@@ -114,7 +121,7 @@ async fn delete_if(objects: &Objects, key: ObjectKey) -> Result<Deletion, Object
         if asks_origin(objects, &key) { objects.origin().stat_fresh(&key, lookup.mark, deadline).await? } else { None };
     let found = match stat {
         Some(stat) if stat.version == *if_version && (if_version.is_some() || stat.etag == *if_etag) => {
-            admit_found(objects, stat)?
+            check_origin_delete(objects, stat)?
         }
         Some(stat) => return Err(ObjectError::VersionMismatch { key, found: stat.version }),
         None if own.is_some() => return Err(ObjectError::VersionMismatch { key, found: own }),
@@ -131,7 +138,7 @@ fn asks_origin(objects: &Objects, key: &ObjectKey) -> bool {
 }
 
 /// Checks that the options allow the delete of an object that only the origin has.
-fn admit_found(objects: &Objects, stat: ObjectStat) -> Result<v1::OriginObject, ObjectError> {
+fn check_origin_delete(objects: &Objects, stat: ObjectStat) -> Result<v1::OriginObject, ObjectError> {
     if !objects.options.include_origin_only {
         return Err(ObjectError::OnlyInOrigin { key: stat.key });
     }

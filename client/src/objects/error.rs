@@ -294,6 +294,7 @@ impl ObjectError {
     }
 }
 
+/// The refusal that stands for a method which an older node lacks. It becomes [`ObjectError::ClusterTooOld`].
 pub(crate) fn unimplemented() -> Refusal {
     Cause::UnknownMethod.refusal("one that the node's release has", "a method for objects")
 }

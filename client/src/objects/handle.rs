@@ -319,7 +319,8 @@ impl Objects {
         Ok(Some(Object::new(PageReader::open(self, stat, mark, limit).await?)))
     }
 
-    /// Queries the shard, and the origin if the shard has neither a manifest nor a tombstone.
+    /// Queries the shard, and the origin if the shard has neither a manifest nor a tombstone. Also returns the shard's
+    /// miss mark, which keeps later reads of the origin from using a reply that was cached before a delete.
     #[boxed]
     pub(super) async fn find(
         &self,

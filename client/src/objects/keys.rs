@@ -66,7 +66,7 @@ impl Objects {
     }
 }
 
-/// Whether a shard has refused a valid key, because its build or its state version has only portable ones.
+/// Whether a shard has refused a valid key, because its release or state version accepts only a narrower set of keys.
 pub(super) fn is_key_refused(error: &CallError) -> bool {
     matches!(error, CallError::Refused(refusal) if Cause::of(refusal) == Cause::Key)
 }

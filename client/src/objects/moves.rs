@@ -1,4 +1,7 @@
 //! Decides when the source of a move may be deleted. The caller copies the bytes and deletes the source.
+//!
+//! A *move* here is a user's move of an object or file, as by `mv`, and its *copy* is the new object. An object whose
+//! `state` is `None` is known only to the origin, and one that is `cached` has its pages in the journals.
 
 use super::{Objects, error::ObjectError, types::ObjectStat};
 use quarry_wire::object::{ObjectKey, UploadState};

@@ -1,4 +1,7 @@
 //! The client's calls that create and open namespaces of objects, and check origins.
+//!
+//! A namespace's *policy* is its origin and its defaults for objects. The client caches it until the namespace's
+//! revision rises in its *view*, which is its copy of the directory.
 
 use super::{
     Objects,
@@ -59,6 +62,7 @@ impl Client {
                 let failure = steps.into_iter().next().and_then(|list| list.failure);
                 failure.map_or(Ok(()), |failure| Err(Miss::Origin(failure)))
             };
+            // Random bits choose the data node that is asked first.
             ask(shared, session.options.entropy.bits(), deadline, attempt).await?;
         }
         let deadline = session.deadline()?;
@@ -155,7 +159,7 @@ impl Client {
 /// Caches the policies of all namespaces in the view. Returns whether the leader knows the option overwrite.
 async fn fetch_policies(shared: &Shared, deadline: Instant) -> Result<bool, CallError> {
     let control = &shared.session.control;
-    let (seen, known) = {
+    let (seen, revisions) = {
         let view = control.view().read();
         (
             view.seen(),
@@ -168,7 +172,7 @@ async fn fetch_policies(shared: &Shared, deadline: Instant) -> Result<bool, Call
     for id in reply.deleted_namespaces {
         control.view().write().remove_namespace(NamespaceId(id));
     }
-    for (id, revision) in known {
+    for (id, revision) in revisions {
         let policy = reply.policies.remove(&id.0).map(ObjectPolicy::try_from).transpose();
         let policy = policy.map_err(|error| untrusted(&error.to_string()))?;
         let mut policies = shared.objects.policies.lock();

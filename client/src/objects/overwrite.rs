@@ -52,7 +52,8 @@ impl Objects {
         }
     }
 
-    /// Checks the condition of the completion of `own`, if the shard cannot because it has no record of the key.
+    /// Checks the condition of a multipart upload that is about to publish the version `own`. The shard cannot check it
+    /// against an object that only the origin has.
     pub(super) async fn check_origin_only(&self, key: &ObjectKey, own: Version) -> Result<(), ObjectError> {
         let ObjectOptions { if_absent, if_version, .. } = *self.options;
         if if_version.is_none() && !(if_absent && self.overwrites()) {
@@ -61,6 +62,7 @@ impl Objects {
         let stat = Box::pin(self.find(key, self.limit()?)).await?.0;
         let found = stat.as_ref().and_then(|stat| stat.version);
         match stat {
+            // The shard has a record and checks the condition itself, or this completion is a repeat.
             Some(stat) if stat.state.is_some() || found == Some(own) => Ok(()),
             Some(_) if if_absent => Err(ObjectError::Exists { key: key.clone(), version: None }),
             _ if found == if_version => Ok(()),

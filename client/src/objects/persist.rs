@@ -126,6 +126,8 @@ async fn poll(
     };
     let mut heads = Vec::new();
     for (wait, Lookup { record, mark, .. }) in batch.iter_mut().zip(lookups) {
+        // At the first sight of a key, two cases need a HEAD: the shard does not know it (`None`), or calls it uploaded
+        // (`Some`). The shard's record settles all other cases.
         let uploaded = match record {
             None if wait.seen.is_none() && objects.may_be_in_origin(&wait.key) => None,
             Some(Record::Object(stat)) if wait.seen.is_none() && stat.state == Some(UploadState::Uploaded) => {
@@ -190,6 +192,7 @@ impl Wait {
         if needs_start { Query::Persist } else { Query::Await }
     }
 
+    /// Takes in the shard's record. Sets the result unless the upload is still to come or in progress.
     fn observe(&mut self, record: Option<Record>) {
         let stat = match record {
             Some(Record::Object(stat)) if self.seen.as_ref().is_none_or(|seen| seen.version == stat.version) => stat,
@@ -216,6 +219,8 @@ impl Wait {
         });
     }
 
+    /// Ends the wait with `error`, unless another round may succeed. `has_moved` says that a restore has assigned the
+    /// key to another shard.
     fn fail(&mut self, error: ObjectError, has_moved: bool) {
         if has_moved || error.is_retryable() {
             self.error = Some(error);

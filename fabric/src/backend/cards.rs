@@ -2,6 +2,9 @@
 //!
 //! The checks use only name, version and settings, so they can be tested without RDMA hardware. The rules for cards
 //! were run on Linux's software card, and never on hardware.
+//!
+//! `Provider::named` runs them. The main guarantee is the fence: no write lands after its endpoint is closed. `ofi_rxm`
+//! and `ofi_rxd` are layers that libfabric puts on top of `verbs`.
 
 use crate::{FabricError, backend::settings::SHARED_RECEIVE};
 use std::fmt;

@@ -1,5 +1,8 @@
 //! Dispatches between the two backends: libfabric and the in-memory fake. Endpoints and registrations call these types,
 //! so they need not know which backend is in use.
+//!
+//! *Region* and *descriptor* have libfabric's meanings here: any registered memory, and its handle for local
+//! operations.
 
 #[cfg(feature = "fake")]
 use super::fake;

@@ -1,5 +1,8 @@
 //! Provider selection. The default depends on the library version, and libfabric must return exactly the requested
 //! provider: for `tcp`, 1.17 returns `tcp;ofi_rxm`, whose endpoints never recover from a refused write.
+//!
+//! *rxm* (`ofi_rxm`) is the layer of libfabric that manages connections on top of another provider. Quarry uses it for
+//! RDMA cards. To *pin* or *lock* memory here is to keep it in RAM for a card.
 
 #[cfg(feature = "fake")]
 use crate::FakeNetwork;

@@ -9,6 +9,9 @@
 //! upstream in 2023: <https://github.com/ofiwg/libfabric/issues/9148>). The lock costs little, because the provider
 //! already serialises posting and progress within a domain. Registrations on a card do not take it: they last
 //! milliseconds, and would stall the poller.
+//!
+//! *Region* and *descriptor* have libfabric's meanings here: any registered memory, and its handle for local
+//! operations. An *address vector* is an endpoint's table of peers.
 
 use crate::{
     FabricAddress, FabricError, OperationError, PIECES_MAX,

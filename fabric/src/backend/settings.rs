@@ -72,7 +72,7 @@ fn for_bundled<'a>(name: &[u8], in_environment: Option<&'a CStr>) -> Option<&'a 
 
 /// Quarry's default for the variable `name`.
 pub(crate) fn default_of(name: &[u8]) -> Option<&'static CStr> {
-    SETTINGS.iter().chain(&CARD_SETTINGS).find(|it| it.0.as_bytes() == name).map(|it| it.1)
+    SETTINGS.iter().chain(&CARD_SETTINGS).find(|(variable, _)| variable.as_bytes() == name).map(|(_, value)| *value)
 }
 
 /// Adds the settings of RDMA cards to the environment, for the host's library.

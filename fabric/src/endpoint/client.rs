@@ -275,6 +275,8 @@ impl ClientEndpoint {
                     self.abandoned.store(0, Ordering::Relaxed);
                     return Ok(());
                 }
+                // The handshake has stalled. Close the endpoint and try a new one; only the first task to do so counts
+                // it.
                 Err(OperationError::NotStarted) if handshake.is_some() && has_time() => {
                     self.abandoned.fetch_add(u32::from(endpoint.abandon()), Ordering::Relaxed);
                 }
@@ -282,6 +284,7 @@ impl ClientEndpoint {
                     self.retire_if_idle();
                     return outcome;
                 }
+                // Another read has given up its handshake and closed the endpoint, so this one starts again too.
                 Err(OperationError::Closed) if endpoint.is_abandoned() => {}
                 Err(_) => return outcome,
             }

@@ -6,6 +6,9 @@
 //!
 //! An endpoint is removed from the poller before it is closed. The thread may still hold it briefly and finds it
 //! closed.
+//!
+//! libfabric reports completions only when it is polled. A *spinning* task polls for its own, and a sleeping one relies
+//! on these threads. A *descriptor* here is a file descriptor, and to *arm* it is to enable its events in epoll.
 
 use crate::{FabricError, endpoint::Core};
 use parking_lot::Mutex;

@@ -1,4 +1,8 @@
 //! Runs one operation: waits for capacity, posts it, and waits for its completion or deadline.
+//!
+//! To *post* is to hand the operation to libfabric. The task may then *spin*, which is to poll for the completion
+//! itself. Otherwise it sleeps, and the poller thread *watches* the endpoint and wakes it. `Core` is the endpoint's
+//! shared state, and its `gate` keeps the endpoint open during a call.
 
 use super::{Core, Peer, PeerEntry};
 use crate::{
@@ -38,6 +42,7 @@ enum Posted {
 }
 
 impl Core {
+    /// Runs one read or write of `Endpoint`. An operation that starts and then misses its deadline closes the endpoint.
     pub(super) async fn run(
         self: &Arc<Self>,
         direction: Direction,
@@ -83,6 +88,8 @@ impl Core {
                 return Err(shortage.into());
             }
             let connecting = peer.entry.connecting_since.lock().get_or_insert_with(Instant::now).elapsed();
+            // The caller closes the endpoint after a stalled handshake, so give up only while no operation is in
+            // flight.
             if wait.handshake.is_some_and(|limit| connecting >= limit) && self.pending.len() == 0 {
                 return Err(OperationError::NotStarted);
             }

@@ -1,4 +1,8 @@
 //! Polls an endpoint for completions, decides when the poller watches it, and closes it.
+//!
+//! libfabric reports completions only when it is polled. The *poller* is the thread that polls when an endpoint's file
+//! descriptor is ready, and in periodic *sweeps*. It always watches an endpoint that only serves peers, and other
+//! endpoints on request. `gate` holds the endpoint, and is `None` once that is closed.
 
 use super::Core;
 use crate::{
@@ -38,6 +42,7 @@ impl Core {
             return Some(result);
         }
         let gate = self.gate.read();
+        // A closed endpoint needs no watching.
         let raw_endpoint = gate.as_ref()?;
         let mut watched = self.watched.lock();
         if !*watched {
@@ -110,6 +115,7 @@ impl Core {
         self.close();
     }
 
+    /// Closes the endpoint, fails its operations, and only then releases the memory that peers could access.
     pub(crate) fn close(&self) {
         {
             let mut gate = self.gate.write();

@@ -2,6 +2,8 @@
 //!
 //! Only endpoints that serve no peer may share a domain, because a key is valid on every endpoint of its domain. Socket
 //! providers share none: they pin nothing, and serialise all transfers of a domain.
+//!
+//! To *pin* here is to register memory with a card, which locks it in RAM.
 
 use crate::{
     Access, FabricError, Memory, Pool, Provider, Registration,
@@ -63,6 +65,7 @@ impl SharedDomains {
     ) -> Result<Arc<Registration>, FabricError> {
         let entry = {
             let mut entries = self.registrations.lock();
+            // Drop the entries that no thread is using and whose registration has closed.
             entries.retain(|_, entry| Arc::strong_count(entry) > 1 || entry.lock().strong_count() > 0);
             Arc::clone(entries.entry((Arc::as_ptr(domain).addr(), Arc::as_ptr(memory).addr())).or_default())
         };

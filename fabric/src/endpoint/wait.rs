@@ -1,4 +1,5 @@
-//! Wait strategies for operations.
+//! How long a read or write of the fabric waits for its completion, and whether its task polls or sleeps meanwhile.
+//! Callers pass a `Wait` with each operation.
 
 use crate::Activity;
 use std::{pin::pin, time::Duration};
@@ -67,6 +68,7 @@ impl Wait {
             if let Ok(output) = timeout_at(end, &mut future).await {
                 return Some(output);
             }
+            // Wait on if another operation has succeeded meanwhile, and so has moved the end.
             if self.end(activity) == end {
                 return None;
             }

@@ -1,4 +1,7 @@
 //! The limit on locked memory. An RDMA card pins every registration, and overlapping ones count separately.
+//!
+//! To *pin* memory here is to lock it in RAM. libfabric does not name this limit when it fails, so endpoints and
+//! registrations call `shortage` for a clear error.
 
 use crate::FabricError;
 use rustix::process::{Resource, getrlimit};

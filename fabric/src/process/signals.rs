@@ -38,25 +38,26 @@ pub fn reclaim_signals() -> usize {
     TAKEN.into_iter().filter(|signal| is_taken(*signal) && set(*signal, &default)).count()
 }
 
+/// Whether the current handler of `signal` lies in libinfinipath.
 fn is_taken(signal: libc::c_int) -> bool {
     let Some(found) = action_of(signal) else { return false };
     let handler = found.sa_sigaction;
     if handler == libc::SIG_DFL || handler == libc::SIG_IGN {
         return false;
     }
-    let mut home = libc::Dl_info {
+    let mut library = libc::Dl_info {
         dli_fname: std::ptr::null(),
         dli_fbase: std::ptr::null_mut(),
         dli_sname: std::ptr::null(),
         dli_saddr: std::ptr::null_mut(),
     };
-    // SAFETY: dladdr does not dereference the address, and `home` is valid for writes.
-    let known = unsafe { libc::dladdr(handler as *const libc::c_void, &raw mut home) };
-    if known == 0 || home.dli_fname.is_null() {
+    // SAFETY: dladdr does not dereference the address, and `library` is valid for writes.
+    let known = unsafe { libc::dladdr(handler as *const libc::c_void, &raw mut library) };
+    if known == 0 || library.dli_fname.is_null() {
         return false;
     }
     // SAFETY: the dynamic linker keeps the name of a loaded object as a C string for as long as it is loaded.
-    let file = unsafe { CStr::from_ptr(home.dli_fname) };
+    let file = unsafe { CStr::from_ptr(library.dli_fname) };
     file.to_bytes().windows(LIBINFINIPATH.len()).any(|part| part == LIBINFINIPATH)
 }
 

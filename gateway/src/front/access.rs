@@ -59,6 +59,8 @@ impl Access {
     }
 }
 
+/// Checks that the operation `name` is supported with the request's headers and parameters, and that the caller has the
+/// role for it.
 pub(super) fn admit(name: &str, bucket: Option<&str>, exchange: &Exchange) -> S3Result {
     let operation = operations::named(name)?;
     exchange.progress.operation.get_or_init(|| operation.name);
@@ -95,6 +97,7 @@ impl S3Access for Access {
             // Operations on the bytes of objects reserve their own buffers.
             _ => return Ok(()),
         };
+        // The request holds its share of the memory budget until it is dropped.
         context.extensions_mut().insert(Arc::new(permit));
         Ok(())
     }

@@ -29,6 +29,7 @@ pub(super) const DOCUMENT_BYTES_MAX: u64 = 4 << 20;
 /// A client must send this much within each timeout.
 const PACE_BYTES: usize = 64 << 10;
 
+/// Wraps a body in the checks for its form. Only a PUT of a key carries an object's bytes; any other body is XML.
 pub(super) fn guard(
     method: &Method,
     plain: &Plain,
@@ -44,7 +45,7 @@ pub(super) fn guard(
         if incoming.size_hint().lower() > DOCUMENT_BYTES_MAX {
             return Err(too_long());
         }
-        // The checksums of a completion are those of its object.
+        // The checksum headers of CompleteMultipartUpload describe the object, and not this body.
         let checksums = plain.query.get("uploadId").is_none();
         Form::Document(Vec::new(), Verifier::new(headers, checksums, true)?)
     } else if let Some(kind) = text(headers, CONTENT_SHA256)?.and_then(|it| it.strip_prefix("STREAMING-")) {

@@ -2,6 +2,9 @@
 //!
 //! `s3s` buffers each chunk whole, whatever its size. Some clients send an object as one unsigned chunk, so those are
 //! cut into the pieces in which they arrive. A signed chunk cannot be cut: its size is limited instead.
+//!
+//! Such a body is a series of chunks, each after a line with its size in hexadecimal and possibly its signature. A
+//! chunk of size 0 and the trailers end it. `body` passes the bytes through here on their way to the S3 library `s3s`.
 
 use crate::rules::errors::refuse;
 use bytes::{Buf as _, Bytes};

@@ -34,7 +34,7 @@ impl Exchange {
         Arc::clone(extensions.get::<Arc<Self>>().expect("the front adds it to every request"))
     }
 
-    /// Gives a parsed request the parts that its second pass did not show to `s3s`.
+    /// Gives a parsed request its headers, credentials and trailers back. `s3s` has parsed it without most of them.
     pub(crate) fn restore<T>(mut request: S3Request<T>) -> S3Request<T> {
         let exchange = Self::of(&request.extensions);
         request.headers.clone_from(&exchange.plain.headers);

@@ -69,6 +69,8 @@ impl Front {
         })
     }
 
+    /// `files` has the attached file descriptors. It is `Some`, even if empty, exactly for a request on the Unix
+    /// socket, which needs no signature.
     pub(crate) async fn serve(&self, request: Request<Incoming>, files: Option<Vec<File>>) -> Response<Body> {
         let began = Instant::now();
         let progress = Arc::new(Progress {
@@ -77,6 +79,7 @@ impl Front {
             is_body_read: AtomicBool::new(hyper::body::Body::is_end_stream(request.body())),
         });
         let result = Box::pin(self.call(request, files, &progress)).await;
+        // A refusal of the body takes the place of the reply, because `s3s` hides its cause.
         let fault = progress.fault.lock().take();
         let mut response = fault.map_or(result, Err).unwrap_or_else(reply::of_error);
         if !progress.is_body_read.load(Ordering::Relaxed) {

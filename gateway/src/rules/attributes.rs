@@ -1,4 +1,6 @@
 //! Turns the headers of a put into an object's metadata, and an object into the headers of a reply.
+//!
+//! An origin stores only printable ASCII, so `words` encodes other values on the way in, and decodes them for a reply.
 
 use super::{
     errors::{invalid, refuse},

@@ -1,4 +1,7 @@
 //! The checksums that are stored with an object, and how replies show them.
+//!
+//! S3 has two types. A *full-object* checksum covers the bytes. A *composite* one, of a multipart upload, covers the
+//! checksums of the parts. Quarry stores both as digests, and has a CRC-32C of its own besides.
 
 use super::{
     digests::{Algorithm, Hasher, encode},
@@ -38,7 +41,8 @@ pub(crate) const fn composite(algorithm: Algorithm) -> Option<DigestKind> {
     }
 }
 
-/// The digests that hold for a copy. It has no parts, and the `requested` checksum replaces those of its source.
+/// The digests that CopyObject passes on. The new object has no parts, and so no composite checksum. A `requested`
+/// algorithm replaces the source's others.
 pub(crate) fn of_copy(source: &Digests, requested: Option<Algorithm>) -> Digests {
     let is_dropped = |kind| {
         let is_replaced = |it: Algorithm| it.kind() == kind && requested.is_some_and(|wanted| wanted != it);
@@ -87,6 +91,7 @@ impl Shown {
         Self::stored(&stat.digests, stat.parts).or_else(|| Self::own(stat))
     }
 
+    /// The first checksum among `digests`. A composite one counts only if the number of `parts` is known.
     pub(crate) fn stored(digests: &Digests, parts: Option<u32>) -> Option<Self> {
         Algorithm::ALL.into_iter().find_map(|algorithm| {
             let whole = digests.get(algorithm.kind()).map(|digest| (digest, None));

@@ -131,7 +131,7 @@ impl Expected {
     pub(crate) fn explain(&self, error: ObjectError) -> S3Error {
         match (self, error) {
             (Self::Absent, ObjectError::Exists { .. }) => precondition_failed(),
-            // The new object may meet the condition too.
+            // Another put came between the check and the publish. Its object may meet the condition too.
             (Self::Tagged { one_of: None, .. }, ObjectError::Exists { .. } | ObjectError::VersionMismatch { .. }) => {
                 refuse(409, "ConditionalRequestConflict", "another request has changed the key: try again")
             }
@@ -142,13 +142,13 @@ impl Expected {
 
 /// What a delete expects of its object.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Doomed {
+pub(crate) struct DeleteCondition {
     pub(crate) etags: Option<String>,
     length: Option<i64>,
     modified: Option<Timestamp>,
 }
 
-impl Doomed {
+impl DeleteCondition {
     pub(crate) fn of_headers(headers: &HeaderMap) -> S3Result<Self> {
         Ok(Self {
             etags: condition(headers, "if-match")?.map(Into::into),
@@ -200,7 +200,7 @@ mod tests {
         assert_eq!(read(("if-modified-since", "soon")), "ok");
         assert_eq!(read(("if-unmodified-since", "soon")), "InvalidArgument");
         assert_eq!(code(Expected::of(&headers(&[("if-match", "")]))), "InvalidArgument");
-        assert_eq!(code(Doomed::of_headers(&headers(&[("if-match", "")]))), "InvalidArgument");
+        assert_eq!(code(DeleteCondition::of_headers(&headers(&[("if-match", "")]))), "InvalidArgument");
     }
 
     #[test]
@@ -208,7 +208,7 @@ mod tests {
         let put = |pairs: &[(&str, &str)]| Expected::of(&headers(pairs)).unwrap().admits(&object());
         assert!(put(&[("if-none-match", "b")]) && put(&[("if-match", "b, a"), ("if-none-match", "b")]));
         assert!(!put(&[("if-none-match", "alias")]) && !put(&[("if-match", "a"), ("if-none-match", "*")]));
-        let delete = |pairs: &[(&str, &str)]| Doomed::of_headers(&headers(pairs)).unwrap().admits(&object());
+        let delete = |pairs: &[(&str, &str)]| DeleteCondition::of_headers(&headers(pairs)).unwrap().admits(&object());
         let (size, time) = ("x-amz-if-match-size", "x-amz-if-match-last-modified-time");
         assert!(delete(&[("if-match", "a"), (size, "3"), (time, THEN)]));
         assert!(!delete(&[("if-match", "a"), (size, "4")]) && !delete(&[(size, "3"), (time, EARLIER)]));

@@ -2,6 +2,8 @@
 //!
 //! An ETag is the object's MD5 if its writer has stated one. Otherwise it spells the version and ends like that of a
 //! multipart upload, because clients take other ETags for an MD5 and report corruption. Conditions accept both forms.
+//!
+//! A stat without a `state` describes an object that only the origin knows. Its ETag is a hash of the origin's.
 
 use quarry_client::{DigestKind, HybridClock, ObjectStat, UploadState, Version, WriterId};
 use s3s::{

@@ -1,4 +1,6 @@
 //! Reads the list of objects that a marker names.
+//!
+//! A put sends the list as URL-encoded pairs `KEY=ETAG`, in a header or at the start of its body.
 
 use super::{
     errors::{failed, invalid},

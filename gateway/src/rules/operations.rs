@@ -118,7 +118,7 @@ impl Operation {
                 || has(ANY_HEADERS, name)
                 || self.headers.iter().any(|names| has(names, name))
                 || Algorithm::of_header(name).is_some()
-                || DEFAULTS.iter().any(|it| it.0 == name && is_default(it.1, value.as_bytes()));
+                || DEFAULTS.iter().any(|&(header, values)| header == name && is_default(values, value.as_bytes()));
             if !is_accepted {
                 return Err(unsupported(format!("the header {name} of {}", self.name)));
             }

@@ -1,4 +1,7 @@
 //! Reads the `x-quarry-*` headers of a request.
+//!
+//! They carry the options that S3 lacks. A *host write* is a put whose bytes are in a file that the caller has attached
+//! to its request on the Unix socket.
 
 use super::{
     errors::invalid,

@@ -1,4 +1,7 @@
 //! Brings the several ways to spell a request into one form.
+//!
+//! S3 allows the bucket in the host name or the path, and options in headers or the query. `front` verifies the
+//! signature on the request as it was sent, and lets the S3 library `s3s` parse this *plain* form.
 
 use super::{
     digests::{Algorithm, encode},

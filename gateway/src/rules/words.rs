@@ -1,4 +1,6 @@
 //! Stores header values that are not printable ASCII as encoded words of RFC 2047, which every origin can hold.
+//!
+//! An encoded word is `=?CHARSET?b?BASE64?=`. `attributes` wraps the headers of a put, and unwraps them for a reply.
 
 use super::{digests, headers::decode};
 

@@ -46,7 +46,8 @@ async fn holds_objects(store: &Store, name: &str) -> S3Result<bool> {
     }
 }
 
-/// Asks the directory first. No later call would reveal that another client has deleted the namespace.
+/// Checks that the bucket exists. Listing the namespaces refreshes the client's cache, which may still have one that
+/// another client has deleted.
 async fn confirm(store: &Store, name: &str) -> S3Result {
     store.client.list_namespaces().await.map_err(failed)?;
     store.bucket(name).await.map(drop)

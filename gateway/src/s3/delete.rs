@@ -1,10 +1,12 @@
 //! Serves S3's DeleteObject and DeleteObjects. As in S3, a missing key is an error only with `If-Match`.
+//!
+//! An object has a `version` only if Quarry wrote it.
 
 use super::{Reply, Store, get, require};
 use crate::{
     keys::Role,
     rules::{
-        conditions::{Doomed, Validators},
+        conditions::{DeleteCondition, Validators},
         errors::{failed, no_such_key, precondition_failed, refuse},
         headers::set,
         listing::NAMES_MAX,
@@ -21,7 +23,9 @@ pub(super) async fn one(store: &Store, request: S3Request<dto::DeleteObjectInput
     let dto::DeleteObjectInput { bucket, key, .. } = &request.input;
     let is_admin = require(&request, Role::Admin, bucket).is_ok();
     let outcome =
-        match delete(&store.bucket(bucket).await?, key, &Doomed::of_headers(&request.headers)?, is_admin).await? {
+        match delete(&store.bucket(bucket).await?, key, &DeleteCondition::of_headers(&request.headers)?, is_admin)
+            .await?
+        {
             Deletion::Done => "done",
             Deletion::Pending => "pending",
             Deletion::NotFound => "not-found",
@@ -43,7 +47,7 @@ pub(super) async fn many(
     let objects = &store.bucket(&request.input.bucket).await?;
     let attempt = |it: dto::ObjectIdentifier| async move {
         let result = match check_version(it.version_id.as_deref()) {
-            Ok(()) => Box::pin(delete(objects, &it.key, &Doomed::of_entry(&it), is_admin)).await,
+            Ok(()) => Box::pin(delete(objects, &it.key, &DeleteCondition::of_entry(&it), is_admin)).await,
             Err(error) => Err(error),
         };
         (Some(it.key), it.version_id, result)
@@ -71,8 +75,9 @@ pub(super) async fn many(
 
 /// The gateway's own credentials may allow more than the caller's, so it repeats the cluster's rule: only an admin
 /// deletes an object that Quarry did not upload.
-async fn delete(objects: &Objects, key: &str, expected: &Doomed, is_admin: bool) -> S3Result<Deletion> {
-    if *expected != Doomed::default() {
+async fn delete(objects: &Objects, key: &str, expected: &DeleteCondition, is_admin: bool) -> S3Result<Deletion> {
+    // A conditional delete checks the current object, and then deletes exactly that one.
+    if *expected != DeleteCondition::default() {
         let Some(stat) = get::find(objects, key).await? else {
             return if expected.etags.is_some() { Err(no_such_key()) } else { Ok(Deletion::NotFound) };
         };

@@ -47,9 +47,9 @@ async fn parts(
 ) -> S3Result<Option<dto::GetObjectAttributesParts>> {
     let Some(count) = stat.parts else { return Ok(None) };
     let most = most(input.max_parts)?;
-    let marker = input.part_number_marker.unwrap_or(0);
+    let after_part = input.part_number_marker.unwrap_or(0);
     let mut later = objects.completed_parts(stat).await.map_err(failed)?;
-    later.retain(|part| i64::from(part.number) > i64::from(marker));
+    later.retain(|part| i64::from(part.number) > i64::from(after_part));
     let part = |it: &CompletedPart| {
         let part_number = s3_number(it.number.into());
         let size = s3_number(it.length);
@@ -59,7 +59,7 @@ async fn parts(
     Ok(Some(dto::GetObjectAttributesParts {
         total_parts_count: s3_number(count.into()),
         max_parts: s3_number(most as u64),
-        part_number_marker: Some(marker),
+        part_number_marker: Some(after_part),
         next_part_number_marker: parts.last().and_then(|last| last.part_number),
         is_truncated: Some(most > 0 && later.len() > most),
         parts: Some(parts),

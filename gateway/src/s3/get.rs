@@ -109,7 +109,8 @@ pub(super) async fn open(objects: &Objects, key: &str) -> S3Result<Object> {
     found(objects.open(key).await)?.ok_or_else(no_such_key)
 }
 
-/// A hidden object is missing, and not gone with status 410, because only then does a tool store it again.
+/// Describes an object. One whose bytes have expired is reported as missing, and not with status 410, because only then
+/// does a tool store it again.
 pub(super) async fn stat(objects: &Objects, key: &str, sent: &HeaderMap) -> S3Result<ObjectStat> {
     let stat = find(objects, key).await?.ok_or_else(no_such_key)?;
     if visibility::hides(sent, &stat) {
@@ -144,6 +145,7 @@ struct Selection {
     headers: HeaderMap,
 }
 
+/// Applies the request's conditions, part number and range to the object.
 fn select<T>(stat: &ObjectStat, request: &S3Request<T>, part: Option<i32>) -> S3Result<Selection> {
     let sent = &request.headers;
     let validators = Validators::of(stat);

@@ -1,6 +1,9 @@
 //! The bytes of a put or part: the request's body, or another object.
 //!
 //! An input ends without an error only if all its checks have passed, so nothing unverified is published.
+//!
+//! A body may begin with a *preface*, which is a marker's list of objects and no part of the object. The `verifier`
+//! compares the checksums that the request has sent, and the `digester` computes further ones to store.
 
 use super::{Store, get, require};
 use crate::{
@@ -113,6 +116,7 @@ impl Input {
     /// Computes the digests that the object gets besides the `known` ones and those that the request brings.
     pub(super) fn digest(&mut self, headers: &HeaderMap, mut known: Digests, md5: bool) -> S3Result {
         let mut algorithm = checksums::requested(headers)?;
+        // A checksum that the request sends for exactly the object's bytes is verified, and need not be computed twice.
         if self.verifier.is_some() && !self.has_preface {
             known = content_md5(headers)?.iter().fold(known, |all, md5| all.with(DigestKind::Md5, md5));
             algorithm =

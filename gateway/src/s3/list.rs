@@ -1,4 +1,6 @@
 //! Serves S3's listings of objects, versions, multipart uploads and parts, from the listings of the cluster's client.
+//!
+//! In S3's listings, a *marker* is the name or number after which a page begins. It is unrelated to Quarry's markers.
 
 use super::{Reply, Store, multipart, owner, s3_number};
 use crate::rules::{
@@ -247,6 +249,7 @@ fn text(parameter: &Option<String>) -> &str {
     parameter.as_deref().unwrap_or_default()
 }
 
+/// The size of a page: what the request asks for, up to S3's limit.
 pub(super) fn most(wanted: Option<i32>) -> S3Result<usize> {
     let wanted = wanted.map_or(Ok(NAMES_MAX), usize::try_from);
     Ok(wanted.map_err(|_| invalid("the size of a page must not be negative"))?.min(NAMES_MAX))

@@ -16,8 +16,9 @@ const GONE: Version = Version { clock: HybridClock(1), writer: WriterId([0xff; 1
 pub(super) async fn resolve(objects: &Objects, names: Names) -> S3Result<Vec<(ObjectKey, Version)>> {
     let mut resolved = Vec::with_capacity(names.len());
     for batch in names.chunks(STATS_AT_ONCE) {
-        let unknown: Vec<_> = batch.iter().filter(|it| matches!(it.1, Tag::Md5(_))).map(|it| it.0.clone()).collect();
-        let mut stats = objects.stat_many(unknown).await.into_iter();
+        let named_by_md5: Vec<_> =
+            batch.iter().filter(|(_, tag)| matches!(tag, Tag::Md5(_))).map(|(key, _)| key.clone()).collect();
+        let mut stats = objects.stat_many(named_by_md5).await.into_iter();
         for (key, tag) in batch {
             let version = match *tag {
                 Tag::Version(version) => Some(version),
@@ -32,8 +33,9 @@ pub(super) async fn resolve(objects: &Objects, names: Names) -> S3Result<Vec<(Ob
     Ok(resolved)
 }
 
+/// Returns the object's version if its MD5 is `wanted`.
 async fn version_with(objects: &Objects, stat: &ObjectStat, wanted: Md5) -> S3Result<Option<Version>> {
-    // The origin's metadata may lack the MD5, so the bytes decide.
+    // Without a state, only the origin knows the object. Its metadata there may lack the MD5, so the bytes decide.
     let found = match stat.state {
         None if stat.version.is_some() => md5::compute(objects, stat).await?,
         _ => etag::stored_md5(stat),

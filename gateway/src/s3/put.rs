@@ -35,6 +35,7 @@ pub(super) async fn put(store: &Store, mut request: S3Request<dto::PutObjectInpu
     let headers = &request.headers;
     let host_range = options::host_range(headers)?;
     if key.ends_with('/') && host_range.is_none() && input.is_empty().await? {
+        // This put marks a folder. Reading the empty body to its end verifies its checksums.
         while input.next().await?.is_some() {}
         return super::folders::put(&objects, key, headers).await;
     }
@@ -87,7 +88,7 @@ pub(super) async fn copy(store: &Store, request: S3Request<dto::CopyObjectInput>
     if is_itself {
         put.keep_options(source.stat(), headers).await?;
     }
-    // A change of metadata must not undo a concurrent put.
+    // S3 changes metadata by copying an object to itself. That must not undo a concurrent put.
     if let (Some(version), Some(_)) = (source.stat().version, source.stat().state)
         && is_itself
         && put.expected == Expected::Anything
@@ -172,18 +173,18 @@ impl<'a> Put<'a> {
     /// stay in the cluster, or a marker before its objects.
     async fn keep_options(&mut self, old: &ObjectStat, headers: &HeaderMap) -> S3Result {
         let mut options = self.options.clone();
-        let is_open = |name: &str| !headers.contains_key(name);
-        if is_open("x-quarry-upload") && is_open("x-quarry-wait-ms") {
+        let is_unset = |name: &str| !headers.contains_key(name);
+        if is_unset("x-quarry-upload") && is_unset("x-quarry-wait-ms") {
             options = match old.state {
                 Some(UploadState::Manual) => options.upload(UploadMode::Manual),
                 Some(UploadState::Never) => options.upload(UploadMode::Never),
                 _ => options,
             };
         }
-        if is_open("x-quarry-copies") && old.cached {
+        if is_unset("x-quarry-copies") && old.cached {
             options = options.copies(old.copies);
         }
-        if is_open("x-quarry-after") && old.is_marker {
+        if is_unset("x-quarry-after") && old.is_marker {
             options = options.after(self.objects.named_by(self.key).await.map_err(failed)?.unwrap_or_default());
         }
         self.options = options;

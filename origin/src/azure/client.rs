@@ -59,7 +59,7 @@ impl Client {
         self.authorize(self.head(request)?).await
     }
 
-    /// Signs a request with a SAS that has one `permission` on `blob` that Azure refuses from `not_after` on.
+    /// Signs a request with a SAS for one `permission` on `blob`. Azure refuses the request from `not_after` on.
     pub(super) async fn sign_until(
         &self,
         request: Request,
@@ -152,7 +152,8 @@ fn delegated_sas(
     let [start, end] = span.map(Timestamp::format_rfc3339_zulu);
     let of_key = ["SignedOid", "SignedTid", "SignedStart", "SignedExpiry", "SignedService", "SignedVersion"];
     let of_key = of_key.map(|name| key.get(name));
-    // Empty: three IDs, the address and the protocol; the snapshot, the scope and five headers.
+    // Azure fixes the order of the signed fields. The five empty ones are three IDs, the address and the protocol. The
+    // last seven are the snapshot, the scope and five headers.
     let signed = [&[permission, &start, &end, resource][..], &of_key, &[""; 5], &[SAS_VERSION, "b"], &[""; 7]].concat();
     let signature = base64_hmac_sha256(&Ring, &base64_decode(key.get("Value"))?, signed.join("\n").as_bytes())?;
     let own = [("sv", SAS_VERSION), ("sr", "b"), ("sp", permission), ("st", &start), ("se", &end), ("sig", &signature)];

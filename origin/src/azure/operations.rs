@@ -6,6 +6,9 @@
 //! is one Put Blob under the same condition.
 //!
 //! A data node calls this code through the trait `Origin`.
+//!
+//! *Block* and *commit* are Azure's words here: a block is one uploaded part, and the commit creates the blob. A SAS is
+//! a signature that expires.
 
 use super::client::Client;
 use crate::{

@@ -1,5 +1,8 @@
 //! Tries the credential library's providers in order. Unlike the library's own chain, it limits each one's time,
 //! reports why there are no credentials, and does not replace a configured identity that fails with another.
+//!
+//! A *provider* here is a source of cloud credentials. A *guess* is one that is tried without being configured, such as
+//! the instance's metadata service. Once a guess has worked, it counts as configured.
 
 use crate::{FailureKind, OriginError};
 use parking_lot::Mutex;

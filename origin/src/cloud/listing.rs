@@ -7,6 +7,8 @@
 //! A listing is a set of cursors, each over the names that start with its *scope*. It begins with one for the prefix,
 //! and adds one wherever a page may have skipped keys. A call reads one page per cursor, and returns the keys up to the
 //! point where all cursors are complete. A cursor moves only when all keys of its page have been returned.
+//!
+//! A *marker* here is the store's own continuation token. The *token* that this module returns encodes all cursors.
 
 use crate::{
     ListRequest, Listing, OriginError, Reply,
@@ -91,6 +93,7 @@ pub(crate) async fn list<P: Pager>(pager: &P, root: &str, request: ListRequest<'
     // A new scope extends the current one, so it is still ahead in this order.
     while let Some(first) = cursors.first_entry().filter(|first| is_within(&bound, first.key())) {
         let (scope, Cursor { marker, is_behind }) = first.remove_entry();
+        // All names of this scope are before `after`.
         if scope < after && !after.starts_with(&scope) {
             continue;
         }
@@ -123,6 +126,7 @@ pub(crate) async fn list<P: Pager>(pager: &P, root: &str, request: ListRequest<'
     let complete = found.into_iter().take_while(|(name, _)| is_within(&bound, name));
     let entries: Vec<Listed> = complete.map(|(_, entry)| entry).take(limit as usize).collect();
     let returned = entries.last().map_or(after_key, name_of);
+    // A cursor whose page has keys that were not returned reads that page again. The others advance, or end.
     for Visit { scope, marker, next, greatest } in visits {
         if greatest.as_ref().is_some_and(|key| key.as_str() > returned) {
             cursors.insert(scope, Cursor { marker, is_behind: true });

@@ -154,7 +154,7 @@ impl Response {
         if (bytes.len() as u64) < least { Err(malformed("length")) } else { Ok(bytes.freeze()) }
     }
 
-    /// A 404 alone does not say so: the container may be missing, or the endpoint may be another server.
+    /// Whether the key has no object. A 404 alone may also mean a missing container, or a wrong endpoint.
     pub(crate) fn is_missing_object(&self) -> bool {
         matches!(self.code.as_str(), "NoSuchKey" | "NoSuchVersion" | "BlobNotFound")
     }
@@ -190,13 +190,16 @@ impl Response {
         match (self.status().as_u16(), self.code.as_str()) {
             (200 | 201 | 202 | 204, "") => Change::Done,
             (412, _) | (_, "BlobAlreadyExists" | "PreconditionFailed") => Change::ConditionFailed,
+            // The signature has expired, so the credentials are not at fault.
             (403, _) if is_late => Change::Failed(crate::common::too_late()),
+            // These replies leave open whether the request took effect.
             (..=299 | 408 | 500.., _) => Change::Unanswered(self.error(origin)),
             _ => Change::Failed(self.error(origin)),
         }
     }
 }
 
+/// The kind of a failure, and the advice to append to its message.
 fn classify(status: u16, code: &str) -> (FailureKind, &'static str) {
     use FailureKind::{Denied, NoContainer, PartsMissing, Refused, Unavailable};
     match (status, code) {

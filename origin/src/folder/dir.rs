@@ -63,7 +63,7 @@ impl Dir {
         match fs::openat(&self.file, name, OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty()) {
             Ok(fd) => Ok(Some(Self { file: fd.into(), path: self.path.join(name) })),
             Err(Errno::NOENT) => Ok(None),
-            // The call only reports a symbolic link.
+            // The name is no directory. A regular file counts as missing, and `regular` fails for anything else.
             Err(Errno::NOTDIR | Errno::LOOP) => self.regular(name).map(|_| None),
             Err(error) => Err(self.failure("open", name, error)),
         }
@@ -177,7 +177,7 @@ pub(super) fn failure(operation: &str, path: &Path, error: impl Into<io::Error>)
     kind.because(format!("cannot {operation} {}: {error}", path.display()))
 }
 
-/// Leaves out the change time, which a link alters, and the device, which differs between hosts.
+/// A file's ETag. It omits the change time, which a link alters, and the device, which differs between hosts.
 pub(super) fn etag(stat: &Stat) -> String {
     format!("{:x}-{:x}.{:x}-{:x}", stat.st_ino, stat.st_mtime, stat.st_mtime_nsec, stat.st_size)
 }

@@ -30,6 +30,7 @@ struct Walk<'a> {
 impl Walk<'_> {
     /// `path` is empty or ends with a slash.
     fn visit(&mut self, dir: &Dir, path: &str) -> Result<()> {
+        // Maps an entry to its key and the reason why Quarry cannot read it, if any. `None` if the listing skips it.
         let candidate = |(name, kind): (CString, FileType)| {
             let (name, obstacle) = match (name.to_str(), kind) {
                 (Err(_), _) => (name.to_bytes().escape_ascii().to_string(), Some("its name is not UTF-8")),
@@ -73,7 +74,8 @@ impl Walk<'_> {
         Ok(())
     }
 
-    /// A directory is visited again after the page that ends with its name.
+    /// Reports an unreadable name, unless an earlier page has: the walk visits a directory again after a page that ends
+    /// with its name.
     fn leave_out(&mut self, left_out: LeftOut) {
         if left_out.name.as_str() > self.after {
             self.entries.push(Err(left_out));
@@ -84,6 +86,7 @@ impl Walk<'_> {
         key.starts_with(self.prefix) && key > self.after
     }
 
+    /// Whether the directory `path` can hold a key that the listing selects.
     fn reaches_into(&self, path: &str) -> bool {
         (path.starts_with(self.prefix) || self.prefix.starts_with(path))
             && (path > self.after || self.after.starts_with(path))

@@ -8,6 +8,7 @@
 use super::{
     blocks::Block,
     dir::{Result, failure},
+    staging::Staging,
     tree::Tree,
 };
 use crate::{
@@ -44,6 +45,12 @@ pub(crate) struct Folder {
 enum Sharing {
     Shared,
     Exclusive,
+}
+
+/// An upload, and the locked file of one of its parts.
+struct LockedPart {
+    staging: Staging,
+    file: File,
 }
 
 impl Folder {
@@ -111,6 +118,7 @@ impl Folder {
         self.tree.upload_id(&upload.key, upload.version)
     }
 
+    /// Writes one part into the upload's file under the part's lock. Returns its receipt, which is its CRC.
     async fn stage_part(&self, upload: &Upload, part: Part) -> Result<String> {
         let id = self.id(upload);
         let number = part.number;
@@ -124,9 +132,9 @@ impl Folder {
             return Err(FailureKind::PartsMissing.because(format!("another writer of part {number} does not finish")));
         };
         // Each operation shares the part's lock, which must outlast it if this future is dropped.
-        let held = Arc::new((staging, file?));
+        let held = Arc::new(LockedPart { staging, file: file? });
         let writer = Arc::clone(&held);
-        match self.run(move |_| writer.0.receipt(number)).await? {
+        match self.run(move |_| writer.staging.receipt(number)).await? {
             Some(found) if found == receipt => return Ok(receipt),
             Some(_) => return Err(FailureKind::Refused.because(format!("part {number} is staged with other bytes"))),
             None => {}
@@ -134,7 +142,7 @@ impl Folder {
         let write = |mut block: Block| {
             let writer = Arc::clone(&held);
             self.run(move |_| {
-                writer.0.write(&block)?;
+                writer.staging.write(&block)?;
                 block.advance();
                 Ok(block)
             })
@@ -149,9 +157,10 @@ impl Folder {
             }
         }
         write(block).await?;
-        self.run(move |_| held.0.confirm(&held.1, &receipt).map(|()| receipt)).await
+        self.run(move |_| held.staging.confirm(&held.file, &receipt).map(|()| receipt)).await
     }
 
+    /// Verifies and syncs the staged parts without the folder's lock, and then creates the object under it.
     async fn commit_parts(&self, upload: &Upload, receipts: &[String], not_after: OriginTime) -> Result<Change> {
         let id = self.id(upload);
         let sealed = upload.clone();
@@ -173,7 +182,8 @@ impl Folder {
                 };
                 self.locked(Sharing::Exclusive, commit).await?
             }
-            // The commit that made the object may still have to sync it, and `head` waits for that.
+            // The key does not have what the upload expects. The commit that made its object may still have to sync it,
+            // and `head` waits for that.
             None => self.head(&key).await.map(|_| Change::ConditionFailed)?,
         };
         if matches!(change, Change::Done | Change::ConditionFailed) {

@@ -6,6 +6,8 @@
 //! ```
 //! A part is written only under its lock and while it has no receipt. A commit needs all receipts, so no writer can
 //! change a committed object.
+//!
+//! A *receipt* is the part's CRC in hexadecimal digits. The *commit* is the step that makes the file an object.
 
 use super::{
     blocks::{ALIGN_BYTES, Block},

@@ -9,6 +9,9 @@
 //! ```
 //! Metadata counts only while its ETag is that of the file, so it never describes another program's file. While a
 //! commit replaces an object, the new metadata is in `ID.next`, so either file has its metadata after a crash.
+//!
+//! The *container* is `ROOT/NAME`. A *commit* links the finished file of an upload under its key. `operations` takes
+//! the lock and calls these functions.
 
 use super::{
     dir::{Dir, Result, etag, modified},

@@ -76,8 +76,9 @@ impl Client {
         let attempt = async || {
             let (head, signed) = self.sign(request, None).await?;
             let reply = self.transport.send(head, Bytes::new(), Delivery::Repeatable).await?;
-            Ok::<_, OriginError>(self.follow(&signed, reply).await)
+            Ok::<_, OriginError>(self.adapt_to_refusal(&signed, reply).await)
         };
+        // The outer error is a request without a reply. The inner one says that the region or the keys have changed.
         match attempt().await? {
             Ok(reply) => Ok(reply),
             Err(_) => attempt().await?,
@@ -92,7 +93,7 @@ impl Client {
         if sent.as_ref().is_err_and(|no_reply| no_reply.maybe_sent) {
             let _ = self.send(&Request::new(Method::HEAD, "/".to_owned())).await;
         }
-        self.follow(&signed, sent?).await
+        self.adapt_to_refusal(&signed, sent?).await
     }
 
     /// Sends a request once, with a signature that S3 refuses from `end` on.
@@ -103,7 +104,7 @@ impl Client {
         end: OriginTime,
     ) -> Result<Response, NoReply> {
         let (head, signed) = self.sign(request, Some(end)).await?;
-        Ok(self.follow(&signed, self.transport.send(head, body, Delivery::Once).await?).await?)
+        Ok(self.adapt_to_refusal(&signed, self.transport.send(head, body, Delivery::Once).await?).await?)
     }
 
     async fn sign(&self, request: &Request, not_after: Option<OriginTime>) -> Result<(Parts, Signed), OriginError> {
@@ -140,8 +141,9 @@ impl Client {
         if skew.is_measurable() { FailureKind::Unavailable.because(why) } else { too_late() }
     }
 
-    /// Fails if S3 refused the request and later requests will use other keys or another region.
-    async fn follow(&self, signed: &Signed, reply: Response) -> Result<Response, OriginError> {
+    /// Reloads the keys or adopts the bucket's region if `reply` calls for it. It then fails, because a repeat of the
+    /// request may succeed. Any other reply is returned.
+    async fn adapt_to_refusal(&self, signed: &Signed, reply: Response) -> Result<Response, OriginError> {
         if reply.is_denied() && self.has_replaced(&signed.credential).await {
             return Err(FailureKind::Unavailable.because("the origin refused keys that have since been replaced"));
         }

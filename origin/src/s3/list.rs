@@ -2,6 +2,9 @@
 //!
 //! A client may take a resume token to a data node of an older release, which passes it to the store unchecked. Every
 //! token that leaves this module is therefore the store's own, for a position at or before the last returned key.
+//!
+//! `cloud::list` has a token of its own, called `cursors` here, because it needs several positions in a store that does
+//! not list in byte order. A *marker* is the store's token. A name is *left out* if it is no valid key.
 
 use super::{FOLDER_SUFFIX, S3};
 use crate::{
@@ -74,6 +77,7 @@ impl Pager for S3 {
             let document = self.call(&list_request(page, is_wide)).await?.document("ListBucket").await?;
             let names = names_in(&document);
             let next = match (document.get("IsTruncated"), document.get("NextContinuationToken")) {
+                // The wide listing has passed the last name with the real prefix.
                 _ if is_wide && names.iter().any(|(name, _)| !name.starts_with(page.prefix)) => None,
                 ("true", "") => return Err(malformed("continuation token")),
                 ("true", token) if is_wide => Some(format!("{WIDE}{token}")),
@@ -85,8 +89,8 @@ impl Pager for S3 {
     }
 }
 
-/// From a position in the directory that the prefix names, SeaweedFS 4.18 lists only that directory. Its tokens are
-/// names. A prefix without its last character avoids that.
+/// Whether to list with a shorter prefix, to avoid a fault of SeaweedFS 4.18. With the prefix `a` and a position within
+/// `a/`, it lists only that directory and omits `ab`. Its tokens are names, so they show the position too.
 fn needs_wide_listing(page: PageRequest<'_>) -> bool {
     let is_inside = |name: &str| name.strip_prefix(page.prefix).is_some_and(|rest| rest.starts_with('/'));
     page.marker.starts_with(WIDE) || is_inside(page.marker) || is_inside(page.start_after)

@@ -17,6 +17,8 @@ impl Reader {
         Self { object: ProcessLocal::new(object), connection: ProcessLocal::new(connection) }
     }
 
+    /// Returns the call that reads from `start` into `target`. A target of a page or more is written by the fabric, so
+    /// `Loans` tracks it, and a cancellation waits for those reads.
     fn fill(&self, start: u64, mut target: Exported) -> PyResult<Call> {
         let object = self.object.get()?.clone();
         if (target.len() as u64) < PAGE_PAYLOAD_BYTES {
@@ -25,9 +27,9 @@ impl Reader {
         }
         let Connection { client, registry } = self.connection.get()?.clone();
         let loans = Loans::default();
-        let lender = loans.clone();
+        let call_loans = loans.clone();
         let read =
-            async move { Ok(object.read_into_buffer(start, lender.target(&client, &registry, target)?).await.1?) };
+            async move { Ok(object.read_into_buffer(start, call_loans.target(&client, &registry, target)?).await.1?) };
         Call::lending(loans, None, read.boxed())
     }
 }

@@ -1,4 +1,7 @@
-//! The client's rules for checkpoints, for the file system and the writers of checkpoints.
+//! Exposes the Rust client's rules for copying and deleting checkpoints to Python's fsspec file system and checkpoint
+//! writers. This file only converts arguments; `quarry_client::rules` explains each rule.
+//!
+//! A checkpoint's marker is its `.metadata`, and its *parts* are the files that the marker refers to.
 
 use super::{Objects, run::span};
 use crate::{

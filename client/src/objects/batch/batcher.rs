@@ -1,6 +1,8 @@
 //! Gathers requests into batches. A batch leaves when it is full, or shortly after its first request.
 //!
 //! A task of its own sends each batch, so a cancelled caller affects no other.
+//!
+//! `requests` has one batcher for each kind of request. A caller that gets no reply sends its request alone.
 
 use crate::session::calls::Scope;
 use futures::future::join_all;
@@ -60,6 +62,7 @@ impl<K: Ord, Q: Send + 'static, R: Send + 'static> Batcher<K, Q, R> {
                     }
                     return None;
                 }
+                // That batch has already been sent.
                 Err(refused) => item = refused.0,
             }
         }
@@ -70,6 +73,8 @@ impl<K: Ord, Q: Send + 'static, R: Send + 'static> Batcher<K, Q, R> {
     }
 }
 
+/// Collects one batch until it is full or `leaves_at`, sends it, and hands out the replies. Ends early once all its
+/// callers are cancelled.
 async fn run<Q, R, F: Future<Output = Vec<R>>>(
     mut receiver: mpsc::UnboundedReceiver<Item<Q, R>>,
     leaves_at: Instant,

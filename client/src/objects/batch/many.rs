@@ -17,7 +17,7 @@ use tokio::{
     time::Instant,
 };
 
-/// A put has three steps, and each should have a full batch in flight while the next ones fill.
+/// A put opens, writes and publishes. Each of these steps should have one full batch in flight, and one that fills.
 const TRANSFERS_AT_ONCE: usize = 6 * OBJECTS_PER_CALL_MAX;
 /// A delete waits for the origin within its timeout, so it must not queue behind too many others.
 const DELETES_AT_ONCE: usize = 2 * OBJECTS_PER_CALL_MAX;

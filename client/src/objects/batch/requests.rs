@@ -1,6 +1,9 @@
 //! The requests that calls can share. Each method returns `None` or `false` if its caller must send its own.
 //!
 //! All but a delete may be repeated, so they get half of the time and leave the rest to a single request.
+//!
+//! That is so if the handle does not batch (`batches` is `None`), if no other call has joined the batch, or if the
+//! batch has failed.
 
 use super::batcher::Batcher;
 use crate::{

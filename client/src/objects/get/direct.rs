@@ -24,6 +24,7 @@ pub(crate) async fn read(
     let limit = reader.objects.limit()?;
     let mut plan = ReadPlan::new(reader.layout.clone(), range.clone(), Access::Fresh, false);
     let reads_all_pages = plan.pages == (0..reader.layout.pages());
+    // A read of all pages sums their CRCs itself, to verify the object's checksum. Others add to the reader's sum.
     let mut tally = if reads_all_pages { Some(Tally::default()) } else { None };
     let mut unread = buffer.take();
     let mut reads = FuturesUnordered::new();
@@ -31,6 +32,8 @@ pub(crate) async fn read(
     let mut permits = Vec::new();
     let mut filled = BTreeMap::new();
     loop {
+        // `AHEAD_MIN` pages may always be in flight. Each further one needs a permit, which all reads of the client
+        // share.
         let wanted = AHEAD_MAX.min(reads.len() + plan.pages.len()).saturating_sub(AHEAD_MIN + permits.len());
         permits.extend((0..wanted).map_while(|_| reader.objects.shared.objects.try_read_ahead()));
         // After an error the reads in flight still finish, because they hold parts of the buffer.
@@ -57,6 +60,7 @@ async fn fill(
     part: Buffer,
     limit: TimeLimit,
 ) -> (u32, Buffer, Result<u32, ObjectError>) {
+    // Only a whole page can arrive directly in `part`. If the read returns bytes instead, they are copied there.
     let is_whole = part.len() == length(&reader.layout.page(page.number));
     let (mut lent, kept) = if is_whole { (Some(part), None) } else { (None, Some(part)) };
     let result = reader.read(&page, &mut lent, limit).await;

@@ -1,6 +1,9 @@
 //! Reads the pages of one version of an object: from the cluster while it has them, and then from the origin.
 //!
 //! A page key names the version, and an origin read names one ETag, so a read never mixes two objects.
+//!
+//! `Object` and its streams share one reader. A stat is `cached` while the journals hold the object's pages. A `Tally`
+//! sums the CRCs of pages into the object's checksum.
 
 use super::{plan::PageRequest, recent::SeenPages, table, tally::Tally};
 use crate::{
@@ -75,20 +78,24 @@ impl PageReader {
         let deadline = limit.step();
         let mut waits_for_holders = false;
         loop {
+            // A success, a failed call and a fabric error end the read. After any other error, the shard tells whether
+            // the object was deleted, or can be read from the origin.
             let error = match self.read_cluster(page, into, waits_for_holders, deadline).await {
                 Err(error) if !matches!(error, ObjectError::Call(_) | ObjectError::Get(GetError::Fabric(_))) => error,
                 result => return result,
             };
-            let (now, mark) = match self.stat_again(limit).await {
+            let (current, mark) = match self.stat_again(limit).await {
                 Ok(found) => found,
                 // The stat failed, so return the read's error, unless that is `Lost`: only the shard can tell a lost
                 // page from a deleted or evicted one.
                 Err(ObjectError::Call(_)) if !matches!(error, ObjectError::Lost { .. }) => return Err(error),
                 Err(other) => return Err(other),
             };
-            if !now.cached || now.state == Some(UploadState::Uploaded) {
-                let etag = etag_of(&self.objects, &now, mark, limit).await?;
-                let etag = if now.cached { &etag } else { self.origin_etag.get_or_init(|| etag) };
+            if !current.cached || current.state == Some(UploadState::Uploaded) {
+                let etag = etag_of(&self.objects, &current, mark, limit).await?;
+                // While the cluster still has pages, only this one comes from the origin. Otherwise all later ones do
+                // too.
+                let etag = if current.cached { &etag } else { self.origin_etag.get_or_init(|| etag) };
                 return self.read_origin(etag, page, limit).await;
             }
             if waits_for_holders || !error.is_retryable() || Instant::now() >= deadline {
@@ -184,8 +191,8 @@ impl PageReader {
     /// The current manifest of this version.
     async fn stat_again(&self, limit: TimeLimit) -> Result<(ObjectStat, Option<v1::MissMark>), ObjectError> {
         match self.objects.shards().stat(&self.stat.key, limit.step()).await? {
-            Lookup { record: Some(Record::Object(now)), mark, .. } if now.version == self.stat.version => {
-                Ok((now, mark))
+            Lookup { record: Some(Record::Object(current)), mark, .. } if current.version == self.stat.version => {
+                Ok((current, mark))
             }
             _ => Err(ObjectError::Deleted { key: self.stat.key.clone() }),
         }

@@ -1,4 +1,7 @@
 //! Cuts a read of an object into requests for pages, and lets the pages of a scan share their `Locate` calls.
+//!
+//! A *scan* is a long read. It reads from the journals, so that it evicts nothing from memory. `Locate` asks the shard
+//! which data nodes hold some pages.
 
 use crate::read::{Access, Located};
 use quarry_wire::{limits::STREAMED_BYTES_MAX, object::PageMap};
@@ -64,7 +67,8 @@ impl Iterator for ReadPlan {
         }
         let page = self.layout.page(number);
         let wanted = self.range.start.max(page.start) - page.start..self.range.end.min(page.end) - page.start;
-        // A whole page may come from memory, while a range needs a journal.
+        // Only a journal serves a range, while a whole page may come from memory. So a range is requested only for at
+        // most half of a page, and not of a short page.
         let is_small = 2 * (wanted.end - wanted.start) <= page.end - page.start;
         let is_ranged = is_small && page.end - page.start > STREAMED_BYTES_MAX && !self.is_sequential;
         Some(PageRequest { number, access: self.access, wanted, is_ranged, group: self.group.clone() })

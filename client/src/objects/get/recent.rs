@@ -29,7 +29,9 @@ struct Identity {
 }
 
 impl RecentReads {
-    /// `None` if each read can verify itself, or the object has no checksum.
+    /// Returns the CRCs that all readers of this object share. `None` if the journals have the object or it has one
+    /// page, since each read then verifies itself. `None` also without a version, since the object then has no
+    /// checksum.
     pub(super) fn of(&self, stat: &ObjectStat, layout: &PageMap) -> Option<Arc<Mutex<SeenPages>>> {
         if stat.cached || layout.pages() <= 1 {
             return None;

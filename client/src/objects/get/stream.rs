@@ -16,8 +16,9 @@ use std::{
 use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::task::AbortOnDropHandle;
 
-/// Pages in flight that every stream gets, and that it gets at most if the client's budget allows.
+/// The pages that a stream may always have in flight.
 pub(super) const AHEAD_MIN: usize = 2;
+/// The most pages in flight. Each beyond `AHEAD_MIN` needs a permit, which all reads of the client share.
 pub(super) const AHEAD_MAX: usize = 8;
 
 /// The bytes of a range of an object, in chunks of at most one page; see [`Object::stream`](crate::Object::stream).

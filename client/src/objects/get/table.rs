@@ -1,4 +1,8 @@
-//! What reads of a multipart object need: its part table, and its pages from an origin, which divides it otherwise.
+//! Helps `PageReader` with an object that a multipart upload has made.
+//!
+//! Each part begins a new page, so such an object can have short pages in its middle. The shard's *part table* has the
+//! first page and the length of each part. Reads of the origin ignore the parts, and cut the object into equal pages,
+//! which `Layout` describes.
 
 use crate::{
     checksum,
@@ -14,7 +18,8 @@ use quarry_wire::{
 use std::{ops::Range, sync::Arc};
 use tokio::time::Instant;
 
-/// The pages of the object in the cluster. If they are gone by now, the result is that of the origin.
+/// Returns how the object is cut into pages: by its part table, or by `layout` if the shard has none, as after the
+/// pages were freed.
 pub(super) async fn page_map(
     objects: &Objects,
     stat: &ObjectStat,

@@ -10,16 +10,19 @@ use quarry_wire::object::ObjectKey;
 /// The most keys to ask for after a skip. The next subfolder is probably large too.
 const KEYS_AFTER_SKIP: usize = 100;
 
+/// The number of keys to ask for. An `after` that ends with `char::MAX` shows that the last page skipped a subfolder.
 pub(crate) fn limit_after(after: Option<&ObjectKey>, limit: usize) -> usize {
     if after.is_some_and(|after| after.as_str().ends_with(char::MAX)) { limit.min(KEYS_AFTER_SKIP) } else { limit }
 }
 
 /// Folds the reply to a listing after `after`, whose prefix has `prefix_bytes`.
 pub(crate) fn fold(page: ObjectPage, prefix_bytes: usize, after: Option<&ObjectKey>) -> FolderPage {
+    // A name's subfolder ends at its first slash after the prefix. A name without one lies in the folder itself.
     let folder_of = |name: &str| Some(name[..=prefix_bytes + name.get(prefix_bytes..)?.find('/')?].to_owned());
-    let is_earlier = |folder: &str| after.is_some_and(|after| after.as_str().starts_with(folder));
+    let was_on_earlier_page = |folder: &str| after.is_some_and(|after| after.as_str().starts_with(folder));
     // The page's own end may be a tombstone in a folder that has not shown an object yet.
     let next = page.after.map(|end| page.entries.last().map_or(end, |last| last.key.clone())).map(|last| {
+        // The subfolder's name with the highest character appended sorts after the keys in it.
         let skip = folder_of(last.as_str()).and_then(|it| ObjectKey::for_reading(format!("{it}{}", char::MAX)).ok());
         skip.into_iter().fold(last, Ord::max)
     });
@@ -28,13 +31,15 @@ pub(crate) fn fold(page: ObjectPage, prefix_bytes: usize, after: Option<&ObjectK
     for stat in page.entries {
         match folder_of(stat.key.as_str()) {
             None => entries.push(stat),
-            Some(folder) if is_earlier(&folder) || folders.last() == Some(&folder) => {}
+            Some(folder) if was_on_earlier_page(&folder) || folders.last() == Some(&folder) => {}
             Some(folder) => folders.push(folder),
         }
     }
     let mut left_out = page.left_out;
     left_out.retain(|it| next.as_ref().is_none_or(|next| it.name.as_str() <= next.as_str()));
-    left_out.retain(|it| !folder_of(&it.name).is_some_and(|folder| is_earlier(&folder) || folders.contains(&folder)));
+    left_out.retain(|it| {
+        !folder_of(&it.name).is_some_and(|folder| was_on_earlier_page(&folder) || folders.contains(&folder))
+    });
     FolderPage { entries, folders, after: next, left_out }
 }
 

@@ -47,6 +47,7 @@ pub(crate) fn merge(listings: Vec<Listing>, limit: usize) -> ObjectPage {
     // Keys after the last entry of an incomplete listing are unknown, so the page must end there.
     let incomplete = listings.iter().filter(|listing| listing.more);
     let mut after = incomplete.filter_map(|listing| listing.records.last()).map(Record::key).min().cloned();
+    // Each key has the record that counts, and the origin's record if a shard has the key too.
     let mut merged = BTreeMap::<_, (Record, Option<Record>)>::new();
     for record in listings.into_iter().flat_map(|listing| listing.records) {
         if after.as_ref().is_none_or(|end| record.key() <= end) {

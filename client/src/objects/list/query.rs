@@ -1,4 +1,7 @@
 //! Fetches one page for `Objects::list`: it queries every shard and the origin at once, and merges their replies.
+//!
+//! A name of the origin that Quarry cannot read is *left out*, and reported beside the entries. The origin continues a
+//! listing by a token, `resume`, which `bookmarks` keeps for the next page.
 
 use super::merge::{Listing, merge};
 use crate::{
@@ -52,6 +55,7 @@ pub(crate) async fn list(
         if page.after.is_none() || !page.entries.is_empty() {
             return Ok(ObjectPage { left_out, ..page });
         }
+        // The page is empty although keys follow, for example because it had only tombstones.
         query.after = page.after;
     }
 }
@@ -121,7 +125,8 @@ impl Query<'_> {
     }
 }
 
-/// A hanging origin looks like a hanging data node. Either way the shards may still answer, which callers want to know.
+/// Reports an unanswered call as an outage of the origin, which the client cannot tell from a hanging data node.
+/// Callers then know that the shards may still answer.
 pub(crate) fn as_origin_failure(error: ObjectError) -> ObjectError {
     match error {
         ObjectError::Call(CallError::Unreachable { .. } | CallError::Deadline { .. }) => {

@@ -1,4 +1,8 @@
 //! One attempt at a part. It writes pages like a put, under page numbers that no other attempt has.
+//!
+//! A *twin* is a recorded attempt at the same part with the same length and checksum. Equal checksums do not prove
+//! equal bytes, so the shard asks the writer to compare them. If they are equal, the part keeps the twin's attempt
+//! number, and a completion that names the twin stays valid.
 
 use super::{Multipart, Part, check_number};
 use crate::{
@@ -134,6 +138,7 @@ impl PartWriter {
             let Outcome::Twin(twin) = outcome else { break };
             let is_equal = self.has_bytes_of(twin, length).await?;
             let comparison = if is_equal { Comparison::Equals(twin) } else { Comparison::DiffersFrom(twin) };
+            // The last request offers no comparison, so that the shard takes any twin for different.
             let comparison = if round < COMPARISONS_MAX { Some(comparison) } else { None };
             outcome = self.send_record(&part, comparison).await?;
         }
@@ -165,7 +170,7 @@ impl PartWriter {
     }
 
     /// Whether this attempt has the same `length` bytes as the one whose first page is `twin`. A page that cannot be
-    /// read counts as different, which only costs the twin its name.
+    /// read counts as different, so that this attempt replaces the twin.
     async fn has_bytes_of(&self, twin: u32, length: u64) -> Result<bool, ObjectError> {
         let Multipart { objects, session } = &self.upload;
         for index in 0..u32::try_from(length.div_ceil(PAGE_PAYLOAD_BYTES)).expect("the length is limited") {

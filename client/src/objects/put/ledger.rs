@@ -1,4 +1,6 @@
 //! The pages of one put: which were accepted and stored, and whether they form an object. No I/O.
+//!
+//! `PageWriter` accepts each page before it writes it, and takes the total for the publish.
 
 use crate::objects::error::ObjectError;
 use quarry_wire::object::{Checksum, OBJECT_BYTES_MAX, PAGE_PAYLOAD_BYTES};
@@ -26,6 +28,7 @@ impl Ledger {
             return Err(invalid(number, "was written before: write each page once".to_owned()));
         }
         if let Some((&last, entry)) = self.0.last_key_value() {
+            // Of the new page and the highest one so far, the lower is not the object's last, and must be full.
             let (inner, bytes, later) = if number < last { (number, bytes, last) } else { (last, entry.bytes, number) };
             if bytes < PAGE_PAYLOAD_BYTES {
                 let rule = format!("every page but the last has {PAGE_PAYLOAD_BYTES}");

@@ -2,6 +2,9 @@
 //!
 //! One slow or throttled reply must not turn `Exists` into a later conflict, so a put first repeats the check. Once a
 //! put has gone on unchecked, the following ones do not wait.
+//!
+//! When a put opens, the cluster checks in the origin that the key is free. An *unchecked* put goes on without that
+//! answer, and its upload ends in a conflict if the key was taken.
 
 use parking_lot::Mutex;
 use std::time::Duration;
@@ -16,8 +19,8 @@ const KNOWN_FOR: Duration = Duration::from_secs(60);
 pub(crate) struct Outage(Mutex<Option<Instant>>);
 
 impl Outage {
-    /// The time from which the attempts of an open that begins `now` accept an unavailable origin. One attempt may run
-    /// past it, and half of the time until `deadline` still remains.
+    /// Returns the time from which an open that begins `now` may go on unchecked. It is early enough that half of the
+    /// time until `deadline` remains, even if one more attempt times out.
     pub(crate) fn wait_end(&self, now: Instant, deadline: Instant, attempt_timeout: Duration) -> Instant {
         if self.0.lock().is_some_and(|at| now < at + KNOWN_FOR) {
             return now;

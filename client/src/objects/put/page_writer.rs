@@ -39,12 +39,13 @@ pub(crate) struct PageWriter {
     pub(crate) session: PutSession,
     /// The number in the key of page 0.
     first_page: u32,
+    /// As on the wire, 0 selects the namespace's default.
     copies: u8,
     progress: Option<Progress>,
     ledger: Mutex<Ledger>,
     stored_bytes: AtomicU64,
     /// Rises with every progress that starts the deadlines of the pages anew.
-    steps: AtomicU64,
+    progress_count: AtomicU64,
     tasks: TaskTracker,
     pub(crate) halt: Arc<Halt>,
 }
@@ -84,7 +85,7 @@ impl PageWriter {
             progress: options.progress.clone(),
             ledger: Mutex::default(),
             stored_bytes: AtomicU64::new(0),
-            steps: AtomicU64::new(0),
+            progress_count: AtomicU64::new(0),
             tasks: TaskTracker::new(),
             halt: Arc::default(),
         }
@@ -147,7 +148,7 @@ impl PageWriter {
 
     /// Records progress, so that the waiting pages do not time out.
     pub(crate) fn extend_deadlines(&self) {
-        self.steps.fetch_add(1, Ordering::Relaxed);
+        self.progress_count.fetch_add(1, Ordering::Relaxed);
         self.shared.objects.record_stored_page();
     }
 
@@ -160,17 +161,18 @@ impl PageWriter {
         let written_bytes = &self.shared.session.counters.written_bytes;
         loop {
             let written = written_bytes.read();
-            let steps = self.steps.load(Ordering::Relaxed);
+            let progress_count = self.progress_count.load(Ordering::Relaxed);
             let error = match self.attempt(number, source, &mut crc, deadline, limit).await {
                 Ok(()) => break,
                 Err(error) => error,
             };
             tracing::debug!(key = %self.session.key, number, %error, "page not stored");
-            if self.steps.load(Ordering::Relaxed) != steps {
+            if self.progress_count.load(Ordering::Relaxed) != progress_count {
                 deadline = limit.step();
             }
             let pause = retry::pause(attempts);
-            // On full links, all pages may still be on their way. Once only, because repeated writes are no progress.
+            // On a congested link, no page may have finished although bytes still move. That extends the deadline, but
+            // only once, because the bytes of repeated writes are no progress.
             let is_congested =
                 matches!(error, ObjectError::Put(PutError::TooFewHolders { .. })) && written_bytes.read() > written;
             if may_extend_deadline && is_congested && Instant::now() + 2 * pause >= deadline {
@@ -227,6 +229,7 @@ impl PageWriter {
         match writer.put_page(shards.namespace, self.copies, frame, crc, deadline, limit.end()).await {
             Ok(()) => Ok(()),
             Err(PutError::Exists { .. }) => Box::pin(self.confirm_stored(number, source, deadline)).await,
+            // The shard accepts a page only while its object session is open.
             Err(PutError::CompareFailed { .. }) => Err(self.session.ended()),
             // No object exists without a publish, so this failure is definite for the user.
             Err(PutError::Indeterminate { why, .. }) => Err(PutError::Deadline { last: why }.into()),

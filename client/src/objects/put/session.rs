@@ -49,9 +49,9 @@ pub(crate) struct PutSession {
 
 /// Keeps a session open. Dropping it aborts the session.
 #[derive(Debug)]
-pub(crate) struct Keeper(oneshot::Sender<()>);
+pub(crate) struct SessionGuard(oneshot::Sender<()>);
 
-impl Keeper {
+impl SessionGuard {
     /// Stops the renewals without an abort.
     pub(crate) fn release(self) {
         // The task has ended if the session has.
@@ -80,6 +80,7 @@ impl PutSession {
                 let wait_end = *wait_end.get_or_insert_with(|| outage.wait_end(now, deadline, attempt_timeout));
                 let reply = self.send_open(options, now < wait_end, deadline).await;
                 if reply.as_ref().is_ok_and(has_waited_for_origin) {
+                    // The queue must not take a slow origin for a slow shard.
                     permit.restart_clock();
                 }
                 self.judge_open(permit.end(reply)?, options, outage)
@@ -99,6 +100,8 @@ impl PutSession {
         }
     }
 
+    /// Interprets the reply to an open. The outer error is a malformed reply, and the inner one says why the put cannot
+    /// begin.
     fn judge_open(
         &self,
         reply: v1::OpenObjectReply,
@@ -161,7 +164,7 @@ impl PutSession {
     }
 
     /// Starts the task that renews the session. It calls `on_end` if the session ends or the client closes.
-    pub(crate) fn keep(&self, on_end: impl FnOnce(ObjectError) + Send + 'static) -> Keeper {
+    pub(crate) fn keep(&self, on_end: impl FnOnce(ObjectError) + Send + 'static) -> SessionGuard {
         let (sender, released) = oneshot::channel();
         let this = self.clone();
         self.shards.session.tasks.spawn(Scope::current().run(async move {
@@ -180,6 +183,7 @@ impl PutSession {
             };
             tokio::select! {
                 biased;
+                // An error means that the guard was dropped without a release, so the session is aborted below.
                 released = released => if released.is_ok() { return },
                 () = session.closing() => on_end(CallError::Closed.into()),
                 () = renewals => return on_end(this.ended()),
@@ -188,7 +192,7 @@ impl PutSession {
                 tracing::debug!(key = %this.key, %error, "session not aborted, it will expire");
             }
         }));
-        Keeper(sender)
+        SessionGuard(sender)
     }
 
     /// Extends the session. Returns false if it has ended.

@@ -6,7 +6,7 @@ use super::{
     ledger::check_length,
     page_writer::PageWriter,
     room,
-    session::{Keeper, PutSession},
+    session::{PutSession, SessionGuard},
     source::{FileWindow, Source},
 };
 use crate::{
@@ -51,8 +51,8 @@ const RECHECK_AFTER: Duration = Duration::from_secs(1);
 pub struct ObjectWriter {
     objects: Objects,
     pages: Arc<PageWriter>,
-    /// `None` once the session needs no abort.
-    keeper: Option<Keeper>,
+    /// Renews the object session, and aborts it on drop. `None` once the session needs no abort.
+    session_guard: Option<SessionGuard>,
     /// Runs [`room::report`] until all pages are stored. A part has none.
     reporter: Option<AbortOnDropHandle<()>>,
     /// The bytes of page `next` so far; shorter than a page between calls.
@@ -77,7 +77,7 @@ impl ObjectWriter {
         session.open(options, &objects.namespace.outage, objects.limit()?).await?;
         let pages = Arc::new(PageWriter::new(Arc::clone(shared), session, options));
         let halt = Arc::clone(&pages.halt);
-        let keeper = pages.session.keep(move |error| halt.fail(error));
+        let session_guard = pages.session.keep(move |error| halt.fail(error));
         Box::pin(markers::store(&pages.session, &options.after, objects.limit()?)).await?;
         let opened_at = Instant::now();
         // A put of one page holds no journal room while it waits, so it skips the reservation.
@@ -88,7 +88,7 @@ impl ObjectWriter {
         let report = Scope::current().run(room::report(Arc::clone(&pages), reserved));
         Ok(Self {
             objects: objects.clone(),
-            keeper: Some(keeper),
+            session_guard: Some(session_guard),
             reporter: Some(AbortOnDropHandle::new(shared.runtime.spawn(report))),
             pages,
             buffer: Vec::new(),
@@ -104,7 +104,7 @@ impl ObjectWriter {
         Self {
             objects: objects.clone(),
             pages: Arc::new(pages),
-            keeper: None,
+            session_guard: None,
             reporter: None,
             buffer: Vec::new(),
             next: 0,
@@ -312,8 +312,8 @@ impl ObjectWriter {
     }
 
     fn release(&mut self) {
-        if let Some(keeper) = self.keeper.take() {
-            keeper.release();
+        if let Some(session_guard) = self.session_guard.take() {
+            session_guard.release();
         }
     }
 }

@@ -74,6 +74,7 @@ impl Shards {
         key.shard(self.namespace, self.control().shards())
     }
 
+    /// How far this client has followed the directory's feed.
     pub(crate) fn seen(&self) -> Option<v1::Ordinal> {
         self.control().view().read().seen()
     }
@@ -110,7 +111,7 @@ impl Shards {
         deadline: Instant,
     ) -> Result<Vec<Lookup>, CallError> {
         match self.look_up_among(shard, keys, |_| true, query, deadline).await {
-            // A leader of an older release has only portable keys, and refuses a call with others.
+            // A leader of an older release accepts only a narrower set of keys, the portable ones.
             Err(error) if is_key_refused(&error) => {
                 Box::pin(self.look_up_among(shard, keys, ObjectKey::is_portable, query, deadline)).await
             }
@@ -191,6 +192,7 @@ impl Shards {
         }
         let only =
             |version: Option<Version>| Some(v1::NamedObject { key: key_bytes(key), version: version.map(Into::into) });
+        // `found` is the origin's object to remove. `only` replaces the list of keys, and makes the delete conditional.
         let (found, only) = &match target {
             Target::Any => (None, None),
             Target::Version(version) => (None, only(Some(version))),
@@ -206,6 +208,7 @@ impl Shards {
         let reply = self.routed(key, call).await?;
         match reply.mismatch {
             Some(mismatch) => Ok(Err(mismatch)),
+            // An older meta node ignores `only`. It has then seen no key, and deleted nothing.
             None if only.is_some() && reply.items.is_empty() => Err(CallError::Refused(Box::new(unimplemented()))),
             None => Ok(Ok(deleted_versions(reply.items, 1)?.remove(0))),
         }

@@ -1,4 +1,7 @@
 //! Reads from the bytes of a `.metadata` which files its checkpoint needs. A pickle is scanned and never run. No I/O.
+//!
+//! PyTorch writes `.metadata` in Python's pickle format, and Quarry's callback for Transformers writes JSON. The
+//! scanner of a run needs the files to tell whether a checkpoint is complete.
 
 use super::{folder::Checkpoint, names::PART_SUFFIX};
 use serde::Deserialize;
@@ -40,6 +43,7 @@ enum Token<'a> {
     /// Stores the previous token under this number, or else under the next one.
     Remember(Option<u64>),
     Recall(u64),
+    /// The pickle's opcode `FRAME`, which only groups other opcodes.
     Frame,
     Stop,
     Other,
@@ -50,8 +54,10 @@ fn scan(mut pickle: &[u8]) -> Option<BTreeMap<String, u64>> {
     use Token::{Frame, Number, Other, Recall, Remember, Stop, Text};
     let is_part = |path: &str| path.ends_with(PART_SUFFIX) && !path.starts_with('/') && !path.contains("://");
     let mut files: BTreeMap<&str, u64> = BTreeMap::new();
+    // A pickle spells a repeated string once, and later refers to it by a number.
     let mut memo = BTreeMap::new();
     let mut remembered = 0;
+    // The latest six tokens. A `_StorageInfo` appears as its three field names, each followed by its value.
     let mut last = [Other; 6];
     loop {
         let token = match next_token(&mut pickle)? {
@@ -90,6 +96,7 @@ fn scan(mut pickle: &[u8]) -> Option<BTreeMap<String, u64>> {
 /// Takes one opcode and its argument off `pickle`. Python's `pickletools` documents them.
 fn next_token<'a>(pickle: &mut &'a [u8]) -> Option<Token<'a>> {
     let opcode = *pickle.split_off_first()?;
+    // The argument has `fixed` bytes, or follows a length field of `counted` bytes.
     let (fixed, counted) = match opcode {
         b'K' | b'h' | b'q' | PROTO | 0x82 => (1, 0),
         b'M' | 0x83 => (2, 0),

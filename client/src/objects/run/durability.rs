@@ -1,4 +1,7 @@
 //! Ranks checkpoints by what they survive, and says when a change has weakened a run. No I/O.
+//!
+//! Deletes and copies use the rank for their warnings. A *marker* here is a checkpoint's `.metadata`, or that of one
+//! rank or subfolder in another layout. It is written after the checkpoint's other files, its *parts*.
 
 use super::{
     folder::{CheckpointState, Folder},
@@ -28,9 +31,10 @@ impl Durability {
 
     fn of_marker(marker: &ObjectStat) -> Self {
         match marker.state {
+            // An object without a state is known only to the origin.
             None | Some(UploadState::Uploaded) => Self::InOrigin,
             _ if !marker.cached => Self::Missing,
-            // Only a marker with a list outlives its TTL.
+            // A due upload suspends the TTL only of an object that was put with a list of parts (`is_marker`).
             Some(UploadState::Pending | UploadState::Uploading) if marker.is_marker || marker.hold_left.is_none() => {
                 Self::Uploading
             }

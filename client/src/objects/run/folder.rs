@@ -1,6 +1,9 @@
 //! Judges whether the folder of a checkpoint loads, and from where. No I/O.
 //!
 //! `scanner` collects the facts. Resuming and pruning rely on the verdict.
+//!
+//! A save writes its files, the *parts*, and then `.metadata`, which refers to them. A folder in *another layout* has a
+//! finished save but no `.metadata` at its top. A *leftover* is a file of a failed save or an interrupted delete.
 
 use super::{
     layouts::finished_save,
@@ -104,7 +107,7 @@ pub(super) struct Folder {
     pub(super) checkpoint: Checkpoint,
     /// The objects in the folder, without `note`.
     pub(super) files: Vec<ObjectStat>,
-    /// The object [`DELETING`].
+    /// The empty object [`DELETING`], which records that a delete of the folder has begun.
     pub(super) note: Option<ObjectStat>,
     /// Its parts, in this folder or in others.
     pub(super) parts: Vec<Part>,
@@ -137,7 +140,7 @@ impl Folder {
     }
 
     /// The folders beside this one that hold its parts, with repeats.
-    pub(super) fn lenders(&self) -> impl Iterator<Item = &str> {
+    pub(super) fn other_part_folders(&self) -> impl Iterator<Item = &str> {
         let own = self.checkpoint.key.as_str();
         let run = &own[..own.rfind('/').map_or(0, |slash| slash + 1)];
         let folders = self.parts.iter().filter_map(move |part| {
@@ -147,7 +150,8 @@ impl Folder {
         folders.filter(move |folder| *folder != own)
     }
 
-    /// Whether the files would be known as leftovers without `.metadata`.
+    /// Whether a later prune would recognise every file as a leftover once `.metadata` is gone: by its name, because it
+    /// is no newer than the `note`, or because the folder is the temporary copy of a persist.
     pub(super) fn has_only_leftovers(&self) -> bool {
         let noted = self.note.as_ref().and_then(|note| note.modified);
         let is_leftover = |file: &ObjectStat| {
@@ -198,6 +202,7 @@ impl Facts {
         matches!(self.locate(part).fault, Some((CheckpointState::Broken, _)))
     }
 
+    /// Finds where a part can be read, from the shard's record and the origin's listing.
     fn locate(&self, Part { key, version, length_min }: &Part) -> Places {
         use CheckpointState::{Broken, Unavailable};
         let nowhere = |state, why| Places { in_cluster: false, in_origin: false, fault: Some((state, why)) };
@@ -208,6 +213,7 @@ impl Facts {
                 return nowhere(Broken, fault.text());
             }
         }
+        // `None` means that there is no listing of the origin, and `Some(None)` that the listing lacks the key.
         let listed = self.origin.as_ref().map(|origin| origin.get(key));
         let stat = match (self.records.get(key).and_then(Option::as_ref), listed) {
             (Some(Record::Object(stat)), _) => stat,
@@ -255,6 +261,7 @@ impl Facts {
             }
             in_cluster &= places.in_cluster;
             in_origin &= places.in_origin;
+            // `Broken` outranks `Unavailable`, and the first part with the worst fault supplies the detail.
             if let Some((found, why)) = places.fault.filter(|(found, _)| state != Broken && state != *found) {
                 state = found;
                 detail = format!("{} {why}", part.key);

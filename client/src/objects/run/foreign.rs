@@ -1,4 +1,7 @@
 //! Finds the files in the folder of a step that do not belong to it, so that a prune or a rewind leaves them.
+//!
+//! Such a file is called *foreign* here. A folder `is_verified` if its `.metadata` names the checkpoint's files, the
+//! *parts*. A file whose `state` is `None` is known only to the origin.
 
 use super::{
     folder::{Folder, metadata_key},
@@ -15,7 +18,7 @@ pub(super) async fn foreign_files(objects: &Objects, folder: &Folder) -> Result<
     let nested = nested_runs(folder);
 
     let mut foreign = BTreeSet::new();
-    let mut unknown = Vec::new();
+    let mut origin_only = Vec::new();
     for file in &folder.files {
         let name = &file.key.as_str()[own.len() + 1..];
         if name == METADATA || (folder.is_verified && parts.contains(&file.key)) {
@@ -24,18 +27,18 @@ pub(super) async fn foreign_files(objects: &Objects, folder: &Folder) -> Result<
         if nested.iter().any(|prefix| file.key.as_str().starts_with(prefix)) {
             foreign.insert(file.key.clone());
         } else if file.state.is_none() && !is_written_by_save(name) {
-            unknown.push(file.key.clone());
+            origin_only.push(file.key.clone());
         }
     }
-    // Without the option, the delete refuses a folder with such files.
-    if unknown.is_empty() || !objects.options.include_origin_only {
+    // Without `include_origin_only`, the delete refuses a folder with such files.
+    if origin_only.is_empty() || !objects.options.include_origin_only {
         return Ok(foreign);
     }
     // If the other program wrote `.metadata` too, and that names no parts, all files beside it are its checkpoint.
     if !folder.is_verified && objects.stat(metadata_key(own)?).await?.is_some_and(|stat| is_foreign(&stat)) {
         return Ok(foreign);
     }
-    for stat in objects.stat_many(unknown).await {
+    for stat in objects.stat_many(origin_only).await {
         foreign.extend(stat?.filter(is_foreign).map(|stat| stat.key));
     }
     Ok(foreign)

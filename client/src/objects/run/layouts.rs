@@ -1,6 +1,9 @@
 //! Recognises finished saves that a run cannot resume from, so that it does not report itself as new. No I/O.
 //!
 //! Only names are known here. A wrong guess causes an error or a warning, and never a delete.
+//!
+//! A *part* is a `.distcp` file, which one rank (process) of PyTorch writes. A *marker* here is the `.metadata` of a
+//! folder or the `__RANK.metadata` of one rank, which is written after its parts.
 
 use super::names::{PART_SUFFIX, is_covered, is_marker, is_written_by_save, parts_prefix, split};
 use std::collections::BTreeSet;
@@ -24,15 +27,15 @@ pub(super) fn finished_save<'a>(names: &[&'a str]) -> Option<&'a str> {
     names.iter().copied().find(|name| is_model_file(name))
 }
 
-/// Whether a rank or a subfolder has written a shard and no marker, while another one has finished.
+/// Whether a rank or a subfolder has written a part and no marker, while another one has finished.
 fn lacks_a_marker(names: &[&str]) -> bool {
     let covered: BTreeSet<String> = names.iter().filter_map(|name| parts_prefix(name)).collect();
     let has_marker_at_top = covered.iter().any(|prefix| !prefix.contains('/'));
-    names.iter().filter(|name| name.ends_with(PART_SUFFIX)).any(|shard| {
-        let (folder, name) = split(shard);
-        // A failed save in the usual layout may have left this shard, before the step was saved in another one.
+    names.iter().filter(|name| name.ends_with(PART_SUFFIX)).any(|part| {
+        let (folder, name) = split(part);
+        // A failed save in the usual layout may have left this part, before the step was saved in another one.
         let is_of_other_save = folder.is_empty() && (!has_marker_at_top || name.contains(".save-"));
-        !is_of_other_save && !is_covered(shard, &covered)
+        !is_of_other_save && !is_covered(part, &covered)
     })
 }
 

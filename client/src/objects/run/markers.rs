@@ -1,4 +1,7 @@
 //! Stores and reads the list of objects that a marker names.
+//!
+//! The marker's shard keeps the list. A put sends it before it publishes the marker. A long list takes several calls in
+//! either direction.
 
 use crate::{
     boxed,
@@ -84,6 +87,7 @@ pub(crate) async fn read(objects: &Objects, key: &ObjectKey) -> Result<Option<(V
         };
         let reply = shards.routed(key, call).await?;
         let version = reply.version.map(Version::try_from).transpose().map_err(|it| untrusted(&it.to_string()))?;
+        // Every reply must describe the version that the first one did, or the list would mix two markers.
         if *first.get_or_insert(version) != version {
             return Err(ObjectError::Deleted { key: key.clone() });
         }

@@ -1,4 +1,7 @@
 //! The names in a run: those of its steps, and those that only a save of Quarry or PyTorch leaves. No I/O.
+//!
+//! A checkpoint's *parts* are its data files. PyTorch writes a *marker* after them: `.metadata`, or one for each rank
+//! (process). This module recognises markers by name, whether or not they were put with a list of objects.
 
 use quarry_wire::{object::Metadata, units::millis};
 use std::{
@@ -12,7 +15,7 @@ pub const METADATA: &str = ".metadata";
 pub(super) const DELETING: &str = ".deleting";
 /// The end of the folder that holds a checkpoint while a persist writes it again.
 pub(super) const STAGE_SUFFIX: &str = ".persisting";
-/// The end of the name of a shard of PyTorch.
+/// The end of the name of a data file of PyTorch.
 pub const PART_SUFFIX: &str = ".distcp";
 
 /// In the user metadata of `.metadata`: `true` marks a checkpoint that a prune keeps by default.
@@ -56,9 +59,9 @@ pub fn parts_prefix(path: &str) -> Option<String> {
     Some(format!("{folder}{rank}_"))
 }
 
-/// Whether `prefixes` has the [`parts_prefix`] of the marker of a shard's folder or rank.
-pub(super) fn is_covered(shard: &str, prefixes: &BTreeSet<String>) -> bool {
-    prefixes.contains(split(shard).0) || shard.rfind('_').is_some_and(|at| prefixes.contains(&shard[..=at]))
+/// Whether `prefixes` has the [`parts_prefix`] of the marker of a part's folder or rank.
+pub(super) fn is_covered(part: &str, prefixes: &BTreeSet<String>) -> bool {
+    prefixes.contains(split(part).0) || part.rfind('_').is_some_and(|at| prefixes.contains(&part[..=at]))
 }
 
 pub(crate) fn is_marker(path: &str) -> bool {

@@ -1,4 +1,7 @@
 //! Judges whether an object is the part that a marker requires, and how long the marker may last. No I/O.
+//!
+//! A checkpoint's marker is its `.metadata`, and its *parts* are the files that the marker refers to. Runs use these
+//! rules to judge a checkpoint, and Python calls them too.
 
 use crate::objects::types::ObjectStat;
 use quarry_wire::{object::UploadState, version::Version};

@@ -3,12 +3,15 @@
 //! An object's upload mode is fixed, and a checkpoint's bytes name its parts. A checkpoint with mode never is therefore
 //! written again under the same keys. A copy in a second folder keeps the step complete meanwhile, so a persist may be
 //! interrupted anywhere, and the next one continues.
+//!
+//! That second folder, `step-N.persisting`, is the *stage*. The checkpoint's *parts* are the files that its `.metadata`
+//! refers to.
 
 use super::{
     folder::{Checkpoint, Folder, metadata_key},
     names::{MILESTONE, SAVED_MS, STAGE_SUFFIX},
     prune::{Pruner, Pruning},
-    rewind::{complete, refuse_lenders},
+    rewind::{check_not_needed, complete},
     scanner::RunScanner,
 };
 use crate::{
@@ -29,7 +32,7 @@ use tokio::time::Instant;
 
 const COPIES_AT_ONCE: usize = 4;
 
-struct Mover<'a> {
+struct FolderCopier<'a> {
     objects: &'a Objects,
     scanner: &'a RunScanner,
     step: u64,
@@ -50,24 +53,27 @@ pub(super) async fn persist(
     let folders = scanner.all(prefix).await?;
     // A folder sorts before its stage.
     let mut folder = complete(&folders, step).map_err(|error| scanner.origin_failure().unwrap_or(error))?.clone();
-    let home = folder.checkpoint.key.trim_end_matches(STAGE_SUFFIX).to_owned();
-    let stage = format!("{home}{STAGE_SUFFIX}");
-    let mover = Mover { objects, scanner, step };
-    if folder.checkpoint.key == home && folder.is_cluster_only {
-        // The way back must be free before the folder is deleted.
-        scanner.origin_failure().map_or(Ok(()), Err)?;
-        refuse_lenders(&folders, |it| it.checkpoint.key == home)?;
+    let final_key = folder.checkpoint.key.trim_end_matches(STAGE_SUFFIX).to_owned();
+    let stage = format!("{final_key}{STAGE_SUFFIX}");
+    let copier = FolderCopier { objects, scanner, step };
+    if folder.checkpoint.key == final_key && folder.is_cluster_only {
+        // The copy back from the stage deletes this folder first. So check now that the origin answers, that no other
+        // checkpoint needs the folder, and that its keys are free in the origin.
+        if let Some(error) = scanner.origin_failure() {
+            return Err(error);
+        }
+        check_not_needed(&folders, |it| it.checkpoint.key == final_key)?;
         if let Some(key) = folder.taken_in_origin.clone() {
             return Err(ObjectError::Exists { key, version: None });
         }
-        folder = Box::pin(mover.copy(&folder, &stage, UploadMode::Never)).await?;
+        folder = Box::pin(copier.copy(&folder, &stage, UploadMode::Never)).await?;
     }
     if folder.checkpoint.key == stage {
-        folder = Box::pin(mover.copy(&folder, &home, UploadMode::Auto)).await?;
+        folder = Box::pin(copier.copy(&folder, &final_key, UploadMode::Auto)).await?;
     }
-    Box::pin(mover.clear(&stage)).await?;
+    Box::pin(copier.clear(&stage)).await?;
     let began = Instant::now();
-    let metadata = metadata_key(&home)?;
+    let metadata = metadata_key(&final_key)?;
     let is_marker = folder.files.iter().any(|file| file.key == metadata && file.is_marker);
     let parts = folder.parts.iter().map(|part| part.key.clone()).collect();
     // A marker goes first, so that the cluster finishes after a timeout. Any other `.metadata` would overtake its parts.
@@ -76,10 +82,10 @@ pub(super) async fn persist(
             result?;
         }
     }
-    Ok(Box::pin(scanner.folder(step, home)).await?.checkpoint)
+    Ok(Box::pin(scanner.folder(step, final_key)).await?.checkpoint)
 }
 
-impl Mover<'_> {
+impl FolderCopier<'_> {
     async fn clear(&self, key: &str) -> Result<(), ObjectError> {
         let folder = Box::pin(self.scanner.folder(self.step, key.to_owned())).await?;
         if folder.files.is_empty() {
@@ -105,6 +111,7 @@ impl Mover<'_> {
         complete(std::slice::from_ref(&copy), self.step).cloned()
     }
 
+    /// Copies the files of `source`, and last its `.metadata`, as a marker that names the copies and is a milestone.
     async fn copy_files(&self, source: &Folder, target: &str, upload: UploadMode) -> Result<(), ObjectError> {
         let metadata = metadata_key(&source.checkpoint.key)?;
         let parts: BTreeSet<&ObjectKey> = source.parts.iter().map(|part| &part.key).collect();

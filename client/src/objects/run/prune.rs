@@ -1,6 +1,9 @@
 //! Deletes checkpoints so that no reader of the origin finds a `.metadata` without its parts.
 //!
 //! This implements `Run::prune`. `rewind` and `persist` delete their folders through it too.
+//!
+//! The *parts* are the files that a checkpoint's `.metadata` refers to. A *foreign* file belongs to another program or
+//! run. An object whose `state` is `None` is known only to the origin.
 
 use super::{
     folder::{Checkpoint, Folder, metadata_key},
@@ -25,7 +28,7 @@ use quarry_wire::object::{ObjectKey, UploadMode, UploadState};
 use std::time::{Duration, SystemTime};
 
 const FOLDERS_AT_ONCE: usize = 4;
-pub(super) const FOREIGN: &str = "it has no .metadata, and files that another program may have saved";
+pub(super) const NOT_OURS: &str = "it has no .metadata, and files that another program may have saved";
 
 /// The result of a prune, rewind or delete for one checkpoint.
 #[derive(Clone, Debug)]
@@ -166,10 +169,13 @@ impl<'a> Pruner<'a> {
         Ok(Some(format!("the files of another program or run stay in {key}: {count} in all, such as {first}")))
     }
 
+    /// The result for a folder that cannot be deleted now.
     fn spare(&self, reason: &'static str) -> Pruning {
         if self.is_requested { Pruning::Postponed(reason.to_owned()) } else { Pruning::Kept(reason) }
     }
 
+    /// Deletes one folder: first its `.metadata`, and the other files only once the origin has none and can receive
+    /// none.
     pub(super) async fn delete(&self, folder: &Folder) -> Result<Pruning, ObjectError> {
         let Folder { checkpoint, files, .. } = folder;
         let metadata = metadata_key(&checkpoint.key)?;
@@ -193,7 +199,8 @@ impl<'a> Pruner<'a> {
         let (own, parts): (Vec<&ObjectStat>, Vec<&ObjectStat>) = files.iter().partition(|it| it.key == metadata);
         let note = Box::pin(self.leave_note(folder)).await?;
         let is_gone = match own[..] {
-            // The step may have been saved again since the scan. A cluster without markers lacks the condition.
+            // The step may have been saved again since the scan. The delete therefore names the version,
+            // which only a cluster that supports markers can check.
             [marker] if marker.is_marker => {
                 let objects = self.objects.with_options(self.plain_options().if_unchanged(marker));
                 match objects.delete(&metadata).await {
@@ -252,11 +259,13 @@ impl<'a> Pruner<'a> {
     /// Returns whether all deletes are done in the origin too.
     async fn delete_all(&self, files: Vec<&ObjectStat>) -> Result<bool, ObjectError> {
         let mut is_done = true;
-        // The option would also delete another program's object that one of ours has hidden.
-        for is_foreign in [false, true] {
+        // The cluster's objects are deleted without `include_origin_only`. With it, the delete would also remove
+        // another program's object that has the same key in the origin.
+        for is_origin_only in [false, true] {
             let keys: Vec<ObjectKey> =
-                files.iter().filter(|it| it.state.is_none() == is_foreign).map(|it| it.key.clone()).collect();
-            let objects = self.objects.with_options((*self.objects.options).clone().include_origin_only(is_foreign));
+                files.iter().filter(|it| it.state.is_none() == is_origin_only).map(|it| it.key.clone()).collect();
+            let objects =
+                self.objects.with_options((*self.objects.options).clone().include_origin_only(is_origin_only));
             for deletion in objects.delete_many(keys).await {
                 is_done &= deletion? != Deletion::Pending;
             }

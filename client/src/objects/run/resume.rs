@@ -91,6 +91,7 @@ pub(super) async fn resume(objects: &Objects, prefix: &str) -> Result<Resume, Ob
     }
 }
 
+/// Examines the steps from the highest down to the first complete one, and notes those that it passes over.
 async fn search(objects: Objects, prefix: &str) -> Result<Resume, ObjectError> {
     let scanner = RunScanner::new(objects);
     let mut folders = scanner.folders(prefix).await?;

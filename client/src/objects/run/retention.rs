@@ -1,8 +1,11 @@
 //! Chooses the checkpoints that a prune keeps. No I/O.
+//!
+//! `prune` passes all folders of a run. They are ranked twice, by step and by the time of their save, because the two
+//! orders differ after a trainer has gone back to an earlier step. A folder stays if either order needs it.
 
 use super::{
     folder::{CheckpointState, Folder},
-    prune::FOREIGN,
+    prune::NOT_OURS,
 };
 use crate::objects::types::ObjectStat;
 use std::{
@@ -52,7 +55,7 @@ impl Retention {
         self
     }
 
-    /// For each of `folders`, which ascend by step, the reason to keep it.
+    /// Returns the reason to keep each of `folders`, which ascend by step, or `None` if it is to be deleted.
     pub(super) fn reasons(self, folders: &[Folder], now: SystemTime) -> Vec<Option<&'static str>> {
         let by_step = Newest::of(folders, self.count, |it| Place { saved: None, step: it.checkpoint.step });
         let by_time = Newest::of(folders, self.count, Folder::place_in_time);
@@ -67,7 +70,7 @@ impl Retention {
             CheckpointState::Complete => by_step.need_for(folder).or_else(|| by_time.need_for(folder)),
             _ if Some(folder.checkpoint.step) >= highest => Some("no later step is complete"),
             CheckpointState::Unavailable => Some("only the origin can show whether it is complete"),
-            _ if !folder.is_ours => Some(FOREIGN),
+            _ if !folder.is_ours => Some(NOT_OURS),
             // Most of it may be intact, and no later step replaces it.
             CheckpointState::Broken if self.is_milestone(folder) => {
                 Some("it is a milestone, though broken; repair it, or delete it by its step")
@@ -109,6 +112,7 @@ impl Folder {
 struct Newest {
     place: fn(&Folder) -> Place,
     oldest_kept: Option<Place>,
+    /// The checkpoints that stay however old they are, each with its reason. `None` if the run has none of that kind.
     needed: [(Option<Place>, &'static str); 5],
 }
 
@@ -131,6 +135,7 @@ impl Newest {
         Self { place, oldest_kept: places(|_| true).into_iter().rev().take(count).min(), needed }
     }
 
+    /// Whether `folder` is at least as new as the oldest of the `count` newest complete checkpoints.
     fn has(&self, folder: &Folder) -> bool {
         Some((self.place)(folder)) >= self.oldest_kept
     }
@@ -148,9 +153,10 @@ fn keep_dependencies(folders: &[Folder], reasons: &mut [Option<&'static str>]) {
     let by_step: BTreeMap<u64, usize> = complete.map(|(it, index)| (it.checkpoint.step, index)).collect();
     let mut unvisited: Vec<usize> = (0..folders.len()).filter(|index| reasons[*index].is_some()).collect();
     while let Some(kept) = unvisited.pop() {
-        let lenders = folders[kept].lenders().map(|key| (by_key.get(key), "it holds a part of a kept checkpoint"));
+        let with_parts =
+            folders[kept].other_part_folders().map(|key| (by_key.get(key), "it holds a part of a kept checkpoint"));
         let best = folders[kept].best_step.map(|step| (by_step.get(&step), "it has the best model"));
-        for (index, reason) in lenders.chain(best) {
+        for (index, reason) in with_parts.chain(best) {
             if let Some(&index) = index.filter(|index| reasons[**index].is_none()) {
                 reasons[index] = Some(reason);
                 unvisited.push(index);

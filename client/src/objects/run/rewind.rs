@@ -1,12 +1,16 @@
 //! Deletes the steps that the caller names: one, or all after one.
 //!
 //! This implements `Run::delete` and `Run::rewind`.
+//!
+//! Both scan the run, refuse a delete that would break a checkpoint that stays, and pass a plan to `Pruner`. The plan
+//! has each folder with the reason to keep it, or with `None` to delete it. A checkpoint's *parts* are the files that
+//! it needs to load, and some may lie in the folder of another step.
 
 use super::{
     durability::Durability,
     folder::{Checkpoint, Folder},
     names::STAGE_SUFFIX,
-    prune::{FOREIGN, Pruned, Pruner, Pruning},
+    prune::{NOT_OURS, Pruned, Pruner, Pruning},
     scanner::RunScanner,
     url_of,
 };
@@ -36,6 +40,7 @@ impl Removal {
     }
 }
 
+/// Deletes the whole folder of `step`, whichever program wrote its files.
 #[boxed]
 pub(super) async fn delete(
     objects: &Objects,
@@ -45,23 +50,29 @@ pub(super) async fn delete(
 ) -> Result<Vec<Pruned>, ObjectError> {
     let scanner = RunScanner::new(objects.clone());
     let folders = scanner.all(prefix).await?;
-    let is_named = |folder: &Folder| folder.checkpoint.step == step;
-    if !folders.iter().any(is_named) {
+    let has_step = |folder: &Folder| folder.checkpoint.step == step;
+    if !folders.iter().any(has_step) {
+        // Nothing is left to delete, unless the origin has not answered: it may have the step.
         return scanner.origin_failure().map_or(Ok(Vec::new()), Err);
     }
-    let homes: BTreeSet<&str> =
-        folders.iter().filter(|it| is_named(it)).map(|it| it.checkpoint.key.trim_end_matches(STAGE_SUFFIX)).collect();
-    if homes.len() > 1 {
-        let found = format!("{step} in {}; delete the one you mean by its path", Vec::from_iter(homes).join(" and "));
+    // An interrupted persist leaves `step-N.persisting` beside `step-N`. The two count as one, and both are deleted.
+    // Different names with one number, such as `step-1` and `step_1`, are ambiguous.
+    let final_keys: BTreeSet<&str> =
+        folders.iter().filter(|it| has_step(it)).map(|it| it.checkpoint.key.trim_end_matches(STAGE_SUFFIX)).collect();
+    if final_keys.len() > 1 {
+        let found =
+            format!("{step} in {}; delete the one you mean by its path", Vec::from_iter(final_keys).join(" and "));
         return Err(ObjectError::invalid("the step", "that of one folder", found));
     }
-    refuse_lenders(&folders, is_named)?;
-    let warning = loss_warning(&folders, is_named, &url_of(objects, prefix));
-    let plan = folders.into_iter().filter(is_named).map(|folder| (folder, None));
+    check_not_needed(&folders, has_step)?;
+    let warning = loss_warning(&folders, has_step, &url_of(objects, prefix));
+    let plan = folders.into_iter().filter(has_step).map(|folder| (folder, None));
     let pruner = Pruner::on_request(objects, &scanner, removal.dry_run).with_foreign_files();
     Ok(with_warning(pruner.run(plan.collect()).await, warning))
 }
 
+/// Deletes the folders after `step`. One that is neither a checkpoint nor the leftover of a save or delete (not
+/// `is_ours`) may be another program's, and stays with a warning.
 #[boxed]
 pub(super) async fn rewind(
     objects: &Objects,
@@ -73,14 +84,16 @@ pub(super) async fn rewind(
     let objects = &objects.with_options((*objects.options).clone().cluster_only(false));
     let scanner = RunScanner::new(objects.clone());
     let folders = scanner.all(prefix).await?;
-    scanner.origin_failure().map_or(Ok(()), Err)?;
+    if let Some(error) = scanner.origin_failure() {
+        return Err(error);
+    }
     // A mistyped step must not cost the run all its checkpoints.
     complete(&folders, step)?;
     let is_later = |folder: &Folder| folder.checkpoint.step > step;
-    refuse_lenders(&folders, is_later)?;
+    check_not_needed(&folders, is_later)?;
     let warning = loss_warning(&folders, |it| is_later(it) && it.is_ours, &url_of(objects, prefix));
     let plan = folders.into_iter().filter(is_later).map(|folder| {
-        let reason = if folder.is_ours { None } else { Some(FOREIGN) };
+        let reason = if folder.is_ours { None } else { Some(NOT_OURS) };
         (folder, reason)
     });
     let mut results = Pruner::on_request(objects, &scanner, removal.dry_run).run(plan.collect()).await;
@@ -92,9 +105,11 @@ pub(super) async fn rewind(
     Ok(with_warning(results, warning))
 }
 
-/// A warning if the checkpoints that stay are less durable than one that `goes`. Deleting the only one causes none.
-fn loss_warning(folders: &[Folder], goes: impl Fn(&Folder) -> bool, url: &str) -> Option<String> {
-    match Durability::of_run(folders.iter().filter(|it| !goes(it))) {
+/// Returns a warning if the best checkpoint that stays is less durable than the run's best one now, for example because
+/// it is not in the origin.
+fn loss_warning(folders: &[Folder], is_deleted: impl Fn(&Folder) -> bool, url: &str) -> Option<String> {
+    match Durability::of_run(folders.iter().filter(|it| !is_deleted(it))) {
+        // No checkpoint stays. Deleting all steps of a run causes no warning.
         Durability::Missing => None,
         after => Durability::of_run(folders).warning(after, url),
     }
@@ -110,7 +125,7 @@ fn with_warning(mut results: Vec<Pruned>, warning: Option<String>) -> Vec<Pruned
     results
 }
 
-/// The first complete checkpoint of `step`.
+/// Returns the first complete checkpoint of `step`, or an error that names the nearest complete step.
 pub(super) fn complete(folders: &[Folder], step: u64) -> Result<&Folder, ObjectError> {
     let complete = || folders.iter().filter(|it| it.is_complete());
     complete().find(|it| it.checkpoint.step == step).ok_or_else(|| {
@@ -123,12 +138,13 @@ pub(super) fn complete(folders: &[Folder], step: u64) -> Result<&Folder, ObjectE
     })
 }
 
-/// Fails if a folder that `goes` holds a part of a complete checkpoint that stays.
-pub(super) fn refuse_lenders(folders: &[Folder], goes: impl Fn(&Folder) -> bool) -> Result<(), ObjectError> {
-    let going: BTreeSet<&str> = folders.iter().filter(|it| goes(it)).map(|it| it.checkpoint.key.as_str()).collect();
-    for folder in folders.iter().filter(|it| !goes(it) && it.is_complete()) {
-        if let Some(lender) = folder.lenders().find(|lender| going.contains(lender)) {
-            let found = format!("{lender}, which {} needs", folder.checkpoint.key);
+/// Fails if a folder that is to be deleted holds a part of a complete checkpoint that stays.
+pub(super) fn check_not_needed(folders: &[Folder], is_deleted: impl Fn(&Folder) -> bool) -> Result<(), ObjectError> {
+    let deleted_keys: BTreeSet<&str> =
+        folders.iter().filter(|it| is_deleted(it)).map(|it| it.checkpoint.key.as_str()).collect();
+    for folder in folders.iter().filter(|it| !is_deleted(it) && it.is_complete()) {
+        if let Some(needed) = folder.other_part_folders().find(|needed| deleted_keys.contains(needed)) {
+            let found = format!("{needed}, which {} needs", folder.checkpoint.key);
             return Err(ObjectError::invalid("the folder", "free of parts of other checkpoints", found));
         }
     }

@@ -1,6 +1,9 @@
 //! Collects what the shards and the origin have of a run. After the origin's first failure it asks only the shards.
 //!
 //! The calls of `Run` scan first, and `folder` then judges each checkpoint from the collected facts.
+//!
+//! A checkpoint's *parts* are the files that its `.metadata` names or refers to. A *record* is what a shard has under a
+//! key: an object manifest or a tombstone.
 
 use super::{
     folder::{Checkpoint, CheckpointState, Facts, Folder, Part, metadata_key, saved},
@@ -33,7 +36,7 @@ use std::{
 
 const FOLDERS_AT_ONCE: usize = 4;
 const CALLS_AT_ONCE: usize = 4;
-/// A save without collectives has a marker for each of up to thousands of ranks, and each costs a request.
+/// If PyTorch's ranks save independently, each of up to thousands writes a marker, and each check costs a request.
 const MARKERS_CHECKED_MAX: usize = 16;
 const LIST_ENTRIES: u32 = 1000;
 
@@ -146,19 +149,21 @@ impl RunScanner {
         Ok(saves.max())
     }
 
+    /// Collects the facts of the folder `key`, and judges it. Saves and uploads may run meanwhile, so the order
+    /// matters.
     #[boxed]
     pub(super) async fn folder(&self, step: u64, key: String) -> Result<Folder, ObjectError> {
         let start = format!("{key}/");
         let metadata = metadata_key(&key)?;
         let mut facts = Facts::default();
-        // First of all, so that the listings have every object that was put before it.
+        // Look up `.metadata` first, so that the later listings have every object that was put before it.
         self.look_up(&mut facts, vec![metadata.clone()]).await?;
         let is_known = matches!(facts.records.get(&metadata), Some(Some(Record::Object(_))));
         let mut parts = if is_known { self.named(&metadata).await? } else { Vec::new() };
         let mut keys = self.list_cluster(&start).await?;
         keys.extend(parts.iter().map(|part| part.key.clone()));
         self.look_up(&mut facts, keys).await?;
-        // After the records, so that the listing has every object that they call uploaded.
+        // List the origin after reading the records, so that the listing has every object that they call uploaded.
         if self.asks_origin() {
             let listed = self.list_origin(&start, &parts, &mut facts.has_left_out).await;
             facts.origin = self.unless_down(listed.map_err(as_origin_failure))?;
@@ -216,6 +221,7 @@ impl RunScanner {
             other => other,
         };
         let Some(Some((stat, bytes))) = self.unless_down(read)? else {
+            // Either the origin is down, or `.metadata` has vanished since the listing.
             facts.records.insert(metadata.clone(), None);
             if !self.asks_origin() {
                 facts.origin = None;

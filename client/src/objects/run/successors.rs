@@ -1,4 +1,7 @@
 //! Keeps a delete by key from taking the origin's last checkpoint while a later one is on its way there.
+//!
+//! A step's *successors* are the later steps that are not being deleted and whose upload is due or has failed. A
+//! *marker* here is a checkpoint's `.metadata`.
 
 use super::{
     durability::Durability,
@@ -96,6 +99,7 @@ async fn newest_steps(scanner: &RunScanner, run: &str, removed: &BTreeSet<&str>)
 
 /// A removed step that must stay, and the later ones of which one must be uploaded first.
 fn find_needed(steps: &[Step]) -> Option<(&Step, Vec<&Step>)> {
+    // A step that is to be removed is needed if the origin has it, or if it is the oldest upload.
     let is_needed = |(index, step): &(usize, &Step)| step.is_removed && (*index == 0 || step.upload == Upload::Done);
     let (index, needed) = steps.iter().enumerate().find(is_needed)?;
     let successors: Vec<&Step> = steps[index..].iter().filter(|step| !step.is_removed).collect();

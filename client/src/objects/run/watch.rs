@@ -1,4 +1,7 @@
 //! Notices when a copy or a delete by key has left a run without a checkpoint that lasts.
+//!
+//! The commands and Python call `begin` before the change, and show the warnings after it. A checkpoint *lasts* if it
+//! loads and no TTL will end it. Its *parts* are its data files, and its marker is the `.metadata` that refers to them.
 
 use super::{
     durability::Durability,
@@ -29,8 +32,8 @@ pub struct RunWatch {
 #[derive(Clone)]
 struct Before {
     durability: Durability,
-    /// The shards that may change without their marker. A marker in the origin names no versions that would show it.
-    lone_shards: Vec<ObjectStat>,
+    /// The parts that may change without their marker. A marker in the origin names no versions that would show it.
+    lone_parts: Vec<ObjectStat>,
 }
 
 impl RunWatch {
@@ -61,8 +64,8 @@ impl RunWatch {
         let mut warnings = Vec::new();
         for (run, before) in &self.runs {
             let url = url_of(self.scanner.objects(), run);
-            let shards = before.as_ref().map_or(&[][..], |before| &before.lone_shards);
-            match (before, &Box::pin(self.durability_after(run, shards)).await) {
+            let parts = before.as_ref().map_or(&[][..], |before| &before.lone_parts);
+            match (before, &Box::pin(self.durability_after(run, parts)).await) {
                 (_, Ok(Durability::Missing)) if may_be_emptied.contains(run) => {}
                 (Ok(before), Ok(after)) => warnings.extend(before.durability.warning(*after, &url)),
                 (Err(error), _) | (_, Err(error)) => {
@@ -73,11 +76,11 @@ impl RunWatch {
         warnings
     }
 
-    async fn durability_after(&self, run: &str, shards: &[ObjectStat]) -> Result<Durability, ObjectError> {
-        let versions: BTreeMap<_, _> = shards.iter().map(|shard| (&shard.key, shard.version)).collect();
+    async fn durability_after(&self, run: &str, parts: &[ObjectStat]) -> Result<Durability, ObjectError> {
+        let versions: BTreeMap<_, _> = parts.iter().map(|part| (&part.key, part.version)).collect();
         let now = self.scanner.existing(versions.keys().map(ToString::to_string).collect()).await?;
-        let replaced = now.into_iter().filter(|shard| versions.get(&shard.key) != Some(&shard.version));
-        let replaced = replaced.map(|shard| shard.key).collect();
+        let replaced = now.into_iter().filter(|part| versions.get(&part.key) != Some(&part.version));
+        let replaced = replaced.map(|part| part.key).collect();
         durability(&self.scanner, run, &replaced).await
     }
 }
@@ -92,7 +95,7 @@ async fn examine(scanner: &RunScanner, run: &str, keys: &[&str]) -> Result<Optio
     if durability < Durability::InCluster {
         return Ok(None);
     }
-    Ok(Some(Before { durability, lone_shards: scanner.existing(lone_shards(keys)).await? }))
+    Ok(Some(Before { durability, lone_parts: scanner.existing(lone_parts(keys)).await? }))
 }
 
 /// Examines the steps from the highest down, until one is as durable as the namespace allows.
@@ -103,17 +106,17 @@ async fn durability(
 ) -> Result<Durability, ObjectError> {
     let has_origin = scanner.objects().policy().origin.is_some();
     let highest = if has_origin { Durability::InOrigin } else { Durability::InCluster };
-    let mut found = Durability::Missing;
+    let mut best = Durability::Missing;
     for (step, key) in scanner.folders(run).await?.into_iter().rev() {
         let folder = scanner.folder(step, key).await?;
         if !folder.parts.iter().any(|part| replaced.contains(&part.key)) {
-            found = found.max(folder.durability());
+            best = best.max(folder.durability());
         }
-        if found >= highest {
+        if best >= highest {
             break;
         }
     }
-    Ok(found)
+    Ok(best)
 }
 
 /// The keys that may be files of checkpoints, by the prefix of their run. A folder's number alone does not make a run,
@@ -132,7 +135,7 @@ fn by_run(keys: &[String]) -> BTreeMap<&str, Vec<&str>> {
     runs
 }
 
-/// The markers of which one exists if one of `keys` belongs to a finished save.
+/// The keys under which a finished save that includes one of `keys` would have a marker.
 fn markers_above(keys: &[&str]) -> Vec<String> {
     let mut markers = BTreeSet::new();
     for key in keys {
@@ -145,11 +148,11 @@ fn markers_above(keys: &[&str]) -> Vec<String> {
     markers.into_iter().collect()
 }
 
-/// The shards among `keys` whose marker is not among them.
-fn lone_shards(keys: &[&str]) -> Vec<String> {
+/// The parts among `keys` whose marker is not among them.
+fn lone_parts(keys: &[&str]) -> Vec<String> {
     let covered: BTreeSet<String> = keys.iter().filter_map(|key| parts_prefix(key)).collect();
-    let shards = keys.iter().filter(|key| key.ends_with(PART_SUFFIX));
-    shards.filter(|shard| !is_covered(shard, &covered)).map(ToString::to_string).collect()
+    let parts = keys.iter().filter(|key| key.ends_with(PART_SUFFIX));
+    parts.filter(|part| !is_covered(part, &covered)).map(ToString::to_string).collect()
 }
 
 #[cfg(test)]
@@ -165,6 +168,6 @@ mod tests {
     #[test]
     fn a_shard_is_alone_without_the_marker_of_its_folder_or_rank() {
         let keys = ["1/.metadata", "1/__0_0.distcp", "2/__1.metadata", "2/__1_0.distcp", "2/__10_0.distcp", "3/log"];
-        assert_eq!(lone_shards(&keys), ["2/__10_0.distcp"]);
+        assert_eq!(lone_parts(&keys), ["2/__10_0.distcp"]);
     }
 }

@@ -1,6 +1,9 @@
 //! Stats, lists and reads a namespace's origin on behalf of `Objects`.
 //!
 //! The client never contacts the origin itself. It calls a data node, which holds the credentials and the cache.
+//!
+//! `ask` tries the data nodes in the order that all clients derive from the `item`, and a `Miss` is the failure of one.
+//! A `mark` counts the deletes of the key's shard. A data node uses a cached reply only if it has the same mark.
 
 use super::{
     failover::{Miss, ask},
@@ -198,7 +201,8 @@ impl Origin<'_> {
         }
     }
 
-    /// Asks for a ticket if there is a `partial` to continue, and otherwise for a stream.
+    /// Requests the page once. With `partial`, which has the bytes of earlier attempts, it asks for a ticket and reads
+    /// the staging area. Otherwise the bytes come in the reply's stream.
     async fn attempt(
         self,
         node: NodeId,

@@ -2,6 +2,9 @@
 //!
 //! A slow origin looks like a hanging node. Attempts are therefore hedged: the next node starts after half of the time,
 //! but the earlier attempt keeps running.
+//!
+//! *Rendezvous order* ranks the nodes by a hash of the node and the `item`, a key or page. All clients thus ask the
+//! same node first, which caches the reply.
 
 use super::rendezvous;
 use crate::{
@@ -97,6 +100,8 @@ impl Failover<'_> {
         nodes
     }
 
+    /// Tries `nodes` in order. The next one starts when an attempt fails or is late. An error means that no retry can
+    /// help.
     async fn round<T, F: Future<Output = Result<T, Miss>>>(
         &mut self,
         nodes: Vec<NodeId>,
@@ -108,6 +113,7 @@ impl Failover<'_> {
         let mut outdated = 0;
         loop {
             let left = self.deadline.saturating_duration_since(Instant::now());
+            // After the deadline, an attempt starts only if there is no failure to report yet.
             if let Some(node) = untried.next()
                 && (!left.is_zero() || self.last.is_none())
             {
@@ -120,6 +126,7 @@ impl Failover<'_> {
             } else {
                 timeout((left / 2).min(HEDGE_AFTER_MAX), running.next()).await
             };
+            // A timeout starts the next node as a hedge. `None` means that all attempts have failed.
             let Ok(finished) = finished else { continue };
             let Some((node, result)) = finished else { return Ok(Round::Failed) };
             match result {
