@@ -1,4 +1,9 @@
-"""The operations on values."""
+"""The operations on values.
+
+Each function with a parameter `self` defines one method, as a generator of native calls. The classes at the end get
+their methods from these, through `blocking` or `awaitable`. `single` and `checked` raise the errors among the results.
+The argument `hold` is another name for `ttl`.
+"""
 
 from collections.abc import AsyncIterator, Iterable, Iterator
 from dataclasses import dataclass

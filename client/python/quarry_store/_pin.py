@@ -1,4 +1,8 @@
-"""Pins: read-only views of values that stay in the cluster's memory."""
+"""Pins: read-only views of values that stay in the cluster's memory.
+
+Each function with a parameter `self` defines one method, as a generator of native calls. The classes at the end get
+their methods from these, through `blocking` or `awaitable`.
+"""
 
 from collections.abc import Iterable
 from typing import Self

@@ -1,4 +1,9 @@
-"""A callback for the Trainer of Hugging Face Transformers, which itself saves only to local folders."""
+"""A callback for the Trainer of Hugging Face Transformers, which itself saves only to local folders.
+
+A save puts the Trainer's files into a subfolder of the step with a unique name. It then puts `.metadata`, which here is
+a list of those files in JSON. `Ranks.on_first` runs a function on the first rank, and `on_each` on every rank. Both
+wait for all ranks, and give them all the result.
+"""
 
 import json
 import os
@@ -54,8 +59,8 @@ class QuarryCallback(TrainerCallback):
         self._keep_every = keep_every
         self._settings = (persist_every, ttl_of(ttl, hold), copies)
         self._timeout = timeout
-        self._saved: int | None = None
-        self._is_skipped = False
+        self._saved_step: int | None = None
+        self._is_upload_skipped = False
         # A wrong option should fail now, not after hours of training.
         put_options(Folder.of(run, 0, timeout), 0, *self._settings)
 
@@ -85,13 +90,13 @@ class QuarryCallback(TrainerCallback):
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         # Another `train` may reach the same step with other weights.
-        self._saved = None
-        self._is_skipped = False
+        self._saved_step = None
+        self._is_upload_skipped = False
 
     def on_save(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         step = state.global_step
         # The Trainer saves twice if its last step also ends an epoch.
-        if step == self._saved:
+        if step == self._saved_step:
             return
         folder = Folder.of(self._run, step, self._timeout)
         local = _local_folder(args, step)
@@ -121,19 +126,20 @@ class QuarryCallback(TrainerCallback):
             self._prune()
 
         ranks.on_first(commit)
-        self._saved = step
-        self._is_skipped = options.get("upload") == "never"
+        self._saved_step = step
+        self._is_upload_skipped = options.get("upload") == "never"
 
     def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        if self._saved is None or not self._is_skipped or Ranks().rank != 0:
+        """Starts the upload of the last save, if `persist_every` has skipped it."""
+        if self._saved_step is None or not self._is_upload_skipped or Ranks().rank != 0:
             return
         try:
             # The cluster finishes the upload, as after any save.
             with suppress(UploadTimeoutError):
-                self._run.persist(self._saved, timeout=0)
+                self._run.persist(self._saved_step, timeout=0)
         except QuarryError as error:
             # An exception would keep the script from saving its final model.
-            message = f"step {self._saved} is only in the cluster, until Run.persist uploads it: {error}"
+            message = f"step {self._saved_step} is only in the cluster, until Run.persist uploads it: {error}"
             warnings.warn(message, RuntimeWarning, stacklevel=1)
 
     def _find_best(self, latest: Checkpoint, local: Path) -> Checkpoint | None:

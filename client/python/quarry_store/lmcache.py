@@ -1,6 +1,9 @@
 """Quarry as an L2 adapter of LMCache's multiprocess server. See docs/use/engines/lmcache.md.
 
 LMCache's controllers reset the event fds, unlock every hit and never retry a task, so the adapter needs no thread.
+
+L1 is LMCache's own cache in host memory, and L2 the storage behind it. LMCache submits a task, waits for the event fd
+of its kind, and then fetches the result. `contained` logs an exception instead of raising it.
 """
 
 import ctypes

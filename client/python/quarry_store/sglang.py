@@ -2,6 +2,10 @@
 
 SGLang looks up, loads and stores on three worker threads, so each call waits for its job. It does not tell a backend
 when it abandons a hit, so the lock of a page that is never loaded ends after `lock_ttl`.
+
+A page here is SGLang's state for a fixed number of tokens, and is named by a hash. Every model has the KV pool, and
+some have further pools. A `PoolTransfer` lists the pages of one pool. `contained` turns an exception into a miss.
+`HOOKS.failure` is set if the adapter cannot follow the weight updates, and then every call misses.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -147,6 +151,10 @@ class QuarryStorage(HiCacheStorage):
         self._pools[name] = pool
 
     def _lookup(self, hashes: Sequence[str], transfers: Sequence[PoolTransfer]) -> PoolTransferResult:
+        """Finds the prefixes that every pool can restore, and keeps the pages of the longest one locked.
+
+        The KV pool is asked first. The further pools of `transfers` can only shorten its prefix.
+        """
         # A KV pool without bytes proves nothing on its own.
         if HOOKS.failure or not (transfers or self._pools[_KV].blocks_per_page):
             return PoolTransferResult(0, {}, [])
@@ -168,6 +176,7 @@ class QuarryStorage(HiCacheStorage):
             length = max(restorable, default=0)
             needed = {(_KV, page) for page in hashes[:length]}
             needed |= {(str(it.name), hashes[page]) for it in transfers for page in needed_pages(it, length)}
+            # SGLang loads these transfers after all other pages, so their load completes the hit.
             last = [it for it in transfers if it.indices_from_pool != PoolName.KV]
             # The pages that stay in `locked` are unlocked below.
             held = {}

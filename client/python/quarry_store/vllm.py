@@ -6,6 +6,9 @@ vLLM serializes all calls, and only `drain_jobs` and `shutdown` wait.
 
 An exception would end the engine, so each call contains it. vLLM also waits for every job's result and for every
 RETRY, so a call that fails still reports its job and ends its lookups as misses.
+
+The CPU tier is vLLM's own cache in host memory, which loads fill and stores read. vLLM calls a load a promotion.
+`HOOKS.failure` is set if the adapter cannot follow the weight updates, and then nothing is found or stored.
 """
 
 import logging
@@ -98,6 +101,7 @@ class QuarryTier(Tier):
 
     @contained(lambda *_, **__: LookupResult.MISS)
     def lookup(self, key: OffloadKey, req_context: ReqContext) -> LookupResult:
+        # After a weight update, an engine that holds KV must reset its cache before it shares chunks again.
         self._keys.holds_kv = True
         if HOOKS.failure:
             return LookupResult.MISS
@@ -197,6 +201,7 @@ class QuarryTier(Tier):
         for key in _successful_keys(job, outcome):
             request.loads[key] += 1
             if request.loads[key] < _LOADS_PER_CHUNK_MAX:
+                # Without an answer, the key is looked up again if vLLM asks for it once more.
                 del request.answers[key]
         self._report(job, outcome)
 

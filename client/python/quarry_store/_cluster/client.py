@@ -1,4 +1,8 @@
-"""Connections and namespace management."""
+"""Connections and namespace management.
+
+`Client` blocks, and `AsyncClient` has the same methods for asyncio. Both wrap the native client, which a `Link` opens
+once in each process. The argument `least` is another name for `min_copies`.
+"""
 
 from typing import Self, Unpack
 

@@ -122,6 +122,7 @@ def find_command() -> str:
 
 
 def _read_report(process: subprocess.Popen[bytes], log: IO[bytes], timeout: float) -> dict[str, Any]:
+    """Returns the line of JSON that `quarry up` prints when it is ready, or raises the error in its `log`."""
     assert process.stdout
     with selectors.DefaultSelector() as selector:
         selector.register(process.stdout, selectors.EVENT_READ)

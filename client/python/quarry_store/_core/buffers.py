@@ -54,6 +54,7 @@ def plain_views(items: Sequence[Any]) -> list[memoryview] | None:
     except (TypeError, ValueError):
         return None
     for view in views:
+        # The format code "O" stands for pointers to Python objects.
         if not (view.c_contiguous and view.nbytes) or "O" in view.format:
             return None
     return views
@@ -97,6 +98,7 @@ def _view(data: Any) -> memoryview:
 
 
 def _is_tensor(data: object) -> bool:
+    # If the program has not imported torch, it has no tensors. Nothing is an instance of the empty tuple.
     return isinstance(data, getattr(sys.modules.get("torch"), "Tensor", ()))
 
 
@@ -121,10 +123,12 @@ def _host_copy(tensor: Any) -> Any:
 
 
 def _staged(tensor: Any) -> Target:
+    """Returns temporary host memory for a tensor that a get cannot write directly."""
     host = _empty_on_host(tensor)
     view = _tensor_view(host)
 
     def copy_back(length: int) -> None:
+        # The whole tensor is overwritten, so the bytes after a shorter value must first get their old contents.
         if length < len(view):
             view[length:] = source(tensor)[length:]
         tensor.detach().copy_(host)

@@ -27,6 +27,7 @@ class Blocking(NamedTuple):
 
 Steps: TypeAlias = Generator[Call[Any] | Blocking, Any, T]
 
+# Each event loop has a queue of native calls. A finished call signals the queue's event fd, which wakes the loop.
 _queues: WeakKeyDictionary[asyncio.AbstractEventLoop, Queue[asyncio.Future[None]]] = WeakKeyDictionary()
 
 
@@ -69,7 +70,7 @@ async def complete_async(steps: Steps[T]) -> T:
 
 
 async def in_thread(work: Callable[[], T]) -> T:
-    """Like `asyncio.to_thread`, which fails once the main thread has ended."""
+    """Like `asyncio.to_thread`, but also works once the main thread has ended."""
     work = functools.partial(contextvars.copy_context().run, work)
     try:
         future = asyncio.get_running_loop().run_in_executor(None, work)
@@ -81,6 +82,8 @@ async def in_thread(work: Callable[[], T]) -> T:
 
 
 def blocking(definition: Callable[P, Steps[T]]) -> Callable[P, T]:
+    """Makes the blocking method of a definition."""
+
     def method(*args: P.args, **kwargs: P.kwargs) -> T:
         return complete(definition(*args, **kwargs))
 
@@ -89,6 +92,8 @@ def blocking(definition: Callable[P, Steps[T]]) -> Callable[P, T]:
 
 
 def awaitable(definition: Callable[P, Steps[T]]) -> Callable[P, Coroutine[Any, Any, T]]:
+    """Makes the asyncio method of a definition."""
+
     async def method(*args: P.args, **kwargs: P.kwargs) -> T:
         return await complete_async(definition(*args, **kwargs))
 

@@ -14,7 +14,7 @@ N = TypeVar("N")
 
 # A worker may unpickle a handle for each of its tasks. They share one connection.
 _unpickled: dict[Settings, "Link"] = {}
-# By process, because a fork may copy a lock that another thread holds.
+# Each process ID has its own lock, because a fork may copy a lock that another thread holds.
 _locks: dict[int, threading.Lock] = {}
 
 
@@ -35,6 +35,7 @@ class Link:
         self._closed = False
 
     def client(self) -> Client:
+        """Returns the connection of this process, and opens it at the first use."""
         pid = os.getpid()
         if pid not in self._clients:
             with _locks.setdefault(pid, threading.Lock()):

@@ -1,4 +1,8 @@
-"""Passes log events to the logger `quarry_store` from other threads, so that a stuck handler blocks no call."""
+"""Passes log events to the logger `quarry_store` from other threads, so that a stuck handler blocks no call.
+
+The native client sends each event to a socket, as a datagram `LEVEL DROPPED TEXT`. `DROPPED` counts the events that
+were lost before it. Python code that must not block calls `log_aside`.
+"""
 
 import atexit
 import logging
@@ -20,8 +24,9 @@ _HANDLER_TIMEOUT = 0.05
 _WAITING_MAX = 16
 
 _logger = logging.getLogger("quarry_store")
-# By process, because a forked child has none of its parent's threads.
+# The key is the process ID, because a forked child has none of its parent's threads.
 _started: dict[int, object] = {}
+# These threads of `log_aside` may still be inside a handler.
 _waiting: list[threading.Thread] = []
 
 
@@ -67,11 +72,12 @@ def log_aside(level: int, message: str, *arguments: object, error: BaseException
 
 def start() -> None:
     """Starts once per process, with the filter `$QUARRY_LOG` or else the logger's present level."""
+    # `setdefault` is atomic, so only the first thread gets its own token back.
     token = object()
     if _started.setdefault(os.getpid(), token) is not token:
         return
     events = socket.socket(fileno=_open())
-    # `socket.setdefaulttimeout` applies to it.
+    # The socket would otherwise inherit the program's `socket.setdefaulttimeout`.
     events.setblocking(True)
     thread = threading.Thread(target=_forward, args=(events,), name="quarry-log", daemon=True)
     thread.start()
@@ -79,6 +85,7 @@ def start() -> None:
 
 
 def _open() -> int:
+    """Sets the filter of the native client's log, and returns the file descriptor of its socket."""
     wanted = os.environ.get("QUARRY_LOG", "").strip()
     directives = _directives(wanted)
     if not directives:

@@ -31,7 +31,7 @@ class Settings:
     provider: str | None = None
     fabric_bind: str | None = None
     congestion_control: str | None = None
-    # The connection reads their variables itself, because pickled settings travel to other hosts.
+    # The connection itself reads `$QUARRY_HOST` and `$QUARRY_ZONE`, because pickled settings travel to other hosts.
     host: str | None = None
     zone: str | None = None
 

@@ -61,7 +61,9 @@ def _files(path: Path) -> list[Path]:
         return [path] if path.is_file() else []
     files = sorted(file for file in path.iterdir() if file.is_file())
     weights = [file for file in files if _WEIGHTS.fullmatch(file.name)]
-    return weights and weights + [file for file in files if _DEFINITIONS.fullmatch(file.name)]
+    if not weights:
+        return []
+    return weights + [file for file in files if _DEFINITIONS.fullmatch(file.name)]
 
 
 def _digest(piece_bytes: int, file: Path) -> bytes:

@@ -1,4 +1,7 @@
-"""The supported releases of LMCache, what differs between them, and what the adapter reads outside its interface."""
+"""The supported releases of LMCache, what differs between them, and what the adapter reads outside its interface.
+
+A serde is LMCache's optional encoding of stored chunks, such as encryption.
+"""
 
 import dataclasses
 import inspect
@@ -15,6 +18,7 @@ LMCACHE = Engine(
     why_not_older="plan their lookups and loads in another way, which the adapter is not tested with",
 )
 
+# The adapter checks at its import that LMCache has these.
 CALLS = (
     "lmcache.lmcache_native:Bitmap.batched_set",
     "lmcache.v1.distributed.l2_adapters.config:L2AdapterConfigBase.serde_config",
@@ -45,7 +49,7 @@ def further_key_fields(key: Any) -> list[str]:
 def serde_config() -> Any:
     """Returns the `serde` of the adapter that LMCache is constructing, or None if it has none.
 
-    LMCache passes only `adapter_params` to a plugin, so this reads the whole configuration from the callers' frames.
+    LMCache passes only `adapter_params` to a plugin, so this reads the whole configuration from the call stack.
     The outermost one counts, because LMCache applies the serde around an adapter that wraps another.
     """
     from lmcache.v1.distributed.l2_adapters.config import L2AdapterConfigBase

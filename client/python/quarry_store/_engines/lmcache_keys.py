@@ -1,4 +1,8 @@
-"""The keys of LMCache's chunks. They contain all that LMCache shows to an adapter and that changes a chunk's bytes."""
+"""The keys of LMCache's chunks. They contain all that LMCache shows to an adapter and that changes a chunk's bytes.
+
+A chunk's layout is the shapes and dtypes of its tensors. A serde is LMCache's optional encoding of stored chunks, such
+as encryption. The salt is the user's name for the weights, and L1 is LMCache's own cache in host memory.
+"""
 
 import hashlib
 import json

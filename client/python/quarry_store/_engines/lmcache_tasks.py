@@ -1,4 +1,8 @@
-"""Runs the tasks of LMCache's controllers. A request waits for its task, so each one ends and signals its event fd."""
+"""Runs the tasks of LMCache's controllers. A request waits for its task, so each one ends and signals its event fd.
+
+A task is a lookup, load or store of some chunks, and runs as one job of the block client. `contained` logs an exception
+of the method that it decorates, and returns the result of the given function instead.
+"""
 
 import itertools
 import os

@@ -1,4 +1,12 @@
-"""Decides which prefixes of a prompt SGLang can restore from the pages that exist, and which pages it then loads."""
+"""Decides which prefixes of a prompt SGLang can restore from the pages that exist, and which pages it then loads.
+
+A page here is SGLang's state for a fixed number of tokens. Beside the KV pool, a model may have further pools of
+pages. A `PoolTransfer` describes one of them, and its hit policy says which pages a prefix needs:
+
+- `ALL_PAGES`: every page.
+- `TRAILING_PAGES`: only the last few, its window, as with sliding-window attention.
+- `BLOCK_GROUPS`: one entry for each whole group of `block_pages` pages.
+"""
 
 from collections.abc import Sequence
 

@@ -1,6 +1,10 @@
 """The part of a key that all pools of a server have in common. It follows the weight updates of the process.
 
 `sglang_pools` adds the pool and the rank. SGLang's page hash adds the tokens, the LoRA ID and the cache salt.
+
+SGLang does not tell a backend of an update, so the hooks at the end of this file observe its methods and report to
+`Weights`. While the version does not identify the weights behind the cached KV, `Weights` supplies a random private
+tag. The tag goes into the keys, so that no other server finds those pages.
 """
 
 import json
@@ -24,6 +28,8 @@ _logger = logging.getLogger("quarry_store")
 
 
 class Scope(NamedTuple):
+    """Where the pages of one state of the weights are stored: under which keys, and in which block group."""
+
     prefix: str
     """Begins the key of each page."""
     group: str
@@ -108,6 +114,7 @@ class _Server:
         last: dict[str, object] = next(
             (it for it in reversed(changes) if it.keys() & {"model_path", "weight_version"}), {}
         )
+        # The weights were replaced, and no new version was set afterwards.
         if "model_path" in last:
             self.weights.begin_update(self.version)
             self.weights.end_update(holds_kv=False)
@@ -124,8 +131,9 @@ class _Server:
         return version
 
     def end_update(self, updater: Any) -> None:
-        """Trainers often flush before an update instead of after it, so this looks at the pools.
+        """Reports the end of an update, and whether the pools still hold KV of the old weights.
 
+        Trainers often flush before an update instead of after it, so waiting for a flush would not do.
         A running load has host pages too. Its remaining pools therefore miss, instead of coming from the new weights.
         """
         host = self.host_pool
@@ -134,6 +142,7 @@ class _Server:
 
 
 def _is_in_use(allocator: Any) -> bool:
+    """Whether the device's pool holds at least one page. Without an allocator to ask, it may."""
     if allocator is None:
         return True
     # With a sliding window, the allocator reports its smaller pool, which can be empty while the other holds KV.

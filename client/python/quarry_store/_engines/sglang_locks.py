@@ -2,6 +2,9 @@
 
 SGLang loads a hit in several calls, and stops without notice after the first page that fails. It may also load a
 shorter prefix than it found. The backend therefore remembers each hit, to unlock the pages that no load will name.
+
+A hit here is the whole prefix that one lookup has found. A transfer is SGLang's object for the pages that a request
+needs from one host pool. Transfers are recognized by their `id()`.
 """
 
 import threading
@@ -55,7 +58,9 @@ class Locks:
 
     def release(self, pages: Iterable[Page], failed: Iterable[Page], transfers: Iterable[object]) -> None:
         """Unlocks the pages of a load, and the rest of each hit that this load has completed or cut short."""
-        remaining, failed, loaded = set(pages), set(failed), set(map(id, transfers))
+        remaining = set(pages)
+        failed = set(failed)
+        loaded = set(map(id, transfers))
         with self._mutex:
             ended = []
             for hit in self._hits:

@@ -2,6 +2,10 @@
 
 This uses only the calls that all pools have, so a new kind of pool needs no code here. A pool is accepted if the bytes
 that it hands out for a page are all the bytes that it counts for a page.
+
+Pages and slots are SGLang's here: a slot holds the state of one token, and a page is `page_size` slots. Tensor
+parallelism (`tp`) gives each rank a share of the attention heads. With the setting `tp_lcm_size`, servers with
+different numbers of ranks cut their pages into the same shares, and so can use each other's blocks.
 """
 
 import json
@@ -27,17 +31,17 @@ _logger = logging.getLogger("quarry_store")
 class Pool:
     """A pool whose pages Quarry reads and writes in place. A page is one block, or one for each slice of its heads."""
 
-    def __init__(self, name: str, host: HostKVCache, shards: Sequence[object]) -> None:
-        """`shards` has an entry for each block of a page, which names its share of the tensor-parallel group."""
+    def __init__(self, name: str, host: HostKVCache, shares: Sequence[object]) -> None:
+        """`shares` has an entry for each block of a page, which names its share of the tensor-parallel group."""
         self.host = host
-        self.blocks_per_page = len(shards)
+        self.blocks_per_page = len(shares)
         first_page = self.blocks(1, torch.arange(host.page_size))
         self.page_bytes = sum(part.nbytes for block in first_page for part in block)
         page = [name, type(host).__name__, host.layout, host.page_size, getattr(host, "storage_format_tag", None)]
         layers = [getattr(host, "start_layer", None), getattr(host, "layer_num", None)]
         self._labels = [
-            json.dumps([page, str(host.dtype), layers, [part.nbytes for part in block], shard])
-            for shard, block in zip(shards, first_page, strict=True)
+            json.dumps([page, str(host.dtype), layers, [part.nbytes for part in block], share])
+            for share, block in zip(shares, first_page, strict=True)
         ]
 
     def keys(self, prefix: str, hashes: Sequence[str]) -> list[str]:
@@ -55,7 +59,7 @@ class Pool:
         return [views[start : start + parts] for start in range(0, len(views), parts)]
 
     def accept(self, slots: torch.Tensor, blocks: Sequence[list[memoryview]], loaded: Sequence[bool]) -> None:
-        """Completes a load into `blocks`."""
+        """Completes a load into `blocks`. A pool that is written in place has nothing left to do."""
 
     def is_complete(self) -> bool:
         """Whether a page has the size that the pool states, lies within its buffers, and leaves none of them out."""
@@ -132,10 +136,10 @@ def open_pool(name: str, host: HostKVCache, config: HiCacheStorageConfig) -> Poo
     if host.size_per_token == 0 and host.layer_num == 0:
         return _EmptyPool(name, host, [])
 
-    shard: object = [config.tp_rank, config.tp_size]
+    share: object = [config.tp_rank, config.tp_size]
     if is_rank_replicated(config) and (name == PoolName.KV or not is_stored_by_every_rank(name, host)):
         if not isinstance(host, MHATokenToKVPoolHost):
-            shard = "replicated"
+            share = "replicated"
         elif config.tp_size > 1:
             raise ConfigurationError(
                 f"{refusal}: each rank holds other attention heads, "
@@ -149,7 +153,7 @@ def open_pool(name: str, host: HostKVCache, config: HiCacheStorageConfig) -> Poo
     causes: list[str] = []
     for kind in (Pool, _CopiedPool):
         try:
-            pool = kind(name, host, [shard])
+            pool = kind(name, host, [share])
             if pool.is_complete():
                 if causes:
                     _logger.warning("Quarry copies the pages of the host pool %r, which is slower: %s", name, causes[0])
@@ -163,12 +167,12 @@ def open_pool(name: str, host: HostKVCache, config: HiCacheStorageConfig) -> Poo
 def _with_split_heads(name: str, host: HostKVCache, config: HiCacheStorageConfig) -> Pool | None:
     """Cuts a page into the blocks that the ranks of a server with `tp_lcm_size` ranks would store."""
     slices = config.tp_lcm_size // config.tp_size
-    shards = [[config.tp_rank * slices + index, config.tp_lcm_size] for index in range(slices)]
+    shares = [[config.tp_rank * slices + index, config.tp_lcm_size] for index in range(slices)]
     # A pool with a format of its own keeps the device's byte order, whatever its layout says.
     is_by_head = host.layout == "page_head" and not getattr(host, "storage_format_tag", None)
     if is_by_head and getattr(host, "head_num", 1) % slices == 0:
         try:
-            if (pool := Pool(name, host, shards)).is_complete():
+            if (pool := Pool(name, host, shares)).is_complete():
                 return pool
         except _UNSUPPORTED:
             _logger.debug("The host pool %r cannot split its heads", name, exc_info=True)

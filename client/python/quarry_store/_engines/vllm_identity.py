@@ -1,7 +1,7 @@
 """Selects what determines a chunk's bytes from vLLM's configuration. Engines share chunks only if all of it is equal.
 
-A setting that is wrongly left out makes a model answer with foreign KV, whereas a needless one only costs hits. Of the
-model and the cache, every setting therefore counts unless it is listed here as harmless, also those of future releases.
+A setting that is wrongly left out makes a model answer with the wrong KV, whereas a needless one only costs hits. Of
+the model and the cache, every setting therefore counts unless it is listed here as harmless, also in future releases.
 """
 
 import dataclasses
@@ -125,6 +125,7 @@ def _draft(config: Any, salt: str) -> dict[str, Any] | None:
 
 
 def _weights(model: Any, salt: str) -> object:
+    """Identifies the weights: by their commit on Hugging Face, or else by the user's `salt`, or else by a hash."""
     # Online, vLLM resolves the revision. Offline, it replaces the name by a path in the cache.
     if commit := getattr(model.revision, "resolved", None):
         return HubModel(model.model, commit)

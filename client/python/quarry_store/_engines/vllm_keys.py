@@ -1,6 +1,10 @@
 """The keys of vLLM's chunks. They name the engine's configuration, and follow its weight updates.
 
 vLLM's key adds the tokens, the cache group, the LoRA adapter's name and path, and the request's salt.
+
+vLLM does not tell a tier of an update, so the hooks at the end of this file observe its methods and report to
+`Weights`. While the version does not identify the weights behind the cached KV, `Weights` supplies a random private
+tag. The tag goes into the keys, so that no other engine finds those chunks.
 """
 
 import hashlib
@@ -65,7 +69,7 @@ def _inner_ids(extra_config: dict[str, Any]) -> list[str | None]:
 def _call_workers(call: Call) -> None:
     if call.arguments["method"] not in _UPDATES:
         return
-    # The scheduler does not run during the call.
+    # The scheduler does not run during the call, so the end of the update can be reported with its start.
     for keys in _keys_of(call.target):
         keys.weights.begin_update(keys.version)
         keys.weights.end_update(holds_kv=keys.holds_kv or call.target.scheduler.get_request_counts()[0] > 0)

@@ -1,4 +1,9 @@
-"""The operations on objects."""
+"""The operations on objects.
+
+Each function with a parameter `self` defines one method, as a generator of native calls. The classes at the end get
+their methods from these, through `blocking` or `awaitable`. `Terms` holds the options of one call, and `about` adds the
+key to its errors.
+"""
 
 import io
 import mmap
@@ -28,6 +33,7 @@ from .writer import AsyncObjectWriter, ObjectWriter, Put
 T = TypeVar("T")
 
 _OVERWRITES_PER_READ = 32
+"""How often a read starts over after its object was replaced. One last try then raises `ConflictError`."""
 
 
 class _Readable(Protocol):
@@ -306,6 +312,7 @@ def list_folder(
 
 
 def _warn_of(left_out: Iterable[tuple[str, str]]) -> None:
+    """Warns of the origin's objects that a listing has left out because Quarry cannot read them."""
     for name, why in left_out:
         warnings.warn(f"the origin's object {name!r} is left out: {why}", RuntimeWarning, stacklevel=3)
 

@@ -9,7 +9,11 @@ from .options import PutOptions
 
 
 def marker_options(options: PutOptions, parts: Sequence[ObjectStat], elapsed: float = 0.0) -> PutOptions:
-    """Makes a put name `parts`, and end before them if they expire. Their stats are up to `elapsed` seconds old."""
+    """Returns the options for a marker that names `parts`, the other files of its checkpoint.
+
+    Parts that are never uploaded vanish when their TTL (`hold`) ends. The marker must expire shortly before the first
+    of them, or the checkpoint would still look complete. The stats of the parts are up to `elapsed` seconds old.
+    """
     options = options | {"after": parts}
     if ttls := [part.hold for part in parts if part.hold is not None and part.state == "never"]:
         if (ttl := Rules.marker_ttl(min(ttls) - elapsed)) is None:

@@ -1,4 +1,8 @@
-"""Multipart uploads: puts whose parts arrive in any order, from any process."""
+"""Multipart uploads: puts whose parts arrive in any order, from any process.
+
+Each function with a parameter `self` defines one method, as a generator of native calls. The classes at the end get
+their methods from these, through `blocking` or `awaitable`.
+"""
 
 from collections.abc import Iterable
 from datetime import UTC, datetime

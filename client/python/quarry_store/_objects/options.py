@@ -1,4 +1,8 @@
-"""The settings of a namespace of objects, and the options of its calls."""
+"""The settings of a namespace of objects, and the options of its calls.
+
+The `TypedDict`s declare the keyword arguments that users pass. Two settings have a second name, under which the native
+client reads them: `hold` for `ttl`, and `least` for `min_copies`.
+"""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
@@ -11,6 +15,7 @@ from ..errors import InvalidArgumentError
 Seconds: TypeAlias = float | timedelta
 Upload: TypeAlias = Literal["auto", "manual", "never"]
 Named: TypeAlias = ObjectStat | tuple[str | bytes, str | None]
+"""An object that a marker names: its stat, or its key and version."""
 
 UPLOAD_TIMEOUT = 3600.0
 """The default wait for an upload, in seconds."""
@@ -65,6 +70,8 @@ class PutOptions(TypedDict, total=False):
 
 @dataclass
 class Spec:
+    """The settings of a new namespace, in the form that the native client reads."""
+
     name: str
     origin: str | None = None
     copies: int = 2
@@ -80,12 +87,15 @@ class Spec:
     min_copies: int | None = None
 
     def __post_init__(self) -> None:
-        self.hold, self.revalidate_after = seconds(ttl_of(self.ttl, self.hold)), seconds(self.revalidate_after)
+        self.hold = seconds(ttl_of(self.ttl, self.hold))
+        self.revalidate_after = seconds(self.revalidate_after)
         self.least = min_copies_of(self.min_copies, self.least)
 
 
 @dataclass
 class Terms:
+    """The options of one call on objects, in the form that the native client reads."""
+
     copies: int | None = None
     upload: Upload | None = None
     hold: Seconds | None = None
@@ -109,7 +119,8 @@ class Terms:
             raise TypeError("the names and values of metadata must be strings")
         if isinstance(self.wait_for_origin, bool):
             self.wait_for_origin = UPLOAD_TIMEOUT if self.wait_for_origin else None
-        self.hold, self.wait_for_origin = seconds(ttl_of(self.ttl, self.hold)), seconds(self.wait_for_origin)
+        self.hold = seconds(ttl_of(self.ttl, self.hold))
+        self.wait_for_origin = seconds(self.wait_for_origin)
         self.after = [_key_and_version(it) for it in self.after or ()]
 
 

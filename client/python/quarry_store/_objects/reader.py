@@ -1,4 +1,8 @@
-"""Reads of one version of an object: by range, in chunks, and as a file."""
+"""Reads of one version of an object: by range, in chunks, and as a file.
+
+`Opened` reads ranges. A `Cursor` adds a position and a window, which here is the range that it has read ahead. The two
+readers present a cursor as a file.
+"""
 
 import io
 import operator

@@ -1,4 +1,9 @@
-"""The checkpoints of one training run."""
+"""The checkpoints of one training run.
+
+The native client decides which checkpoints are complete and which to delete. Each function with a parameter `self`
+defines one method, as a generator of native calls. The classes at the end get their methods from these, through
+`blocking` or `awaitable`.
+"""
 
 import operator
 import warnings
@@ -38,6 +43,7 @@ class _Base:
     def __init__(self, objects: Objects | AsyncObjects, prefix: str = "") -> None:
         self.objects = objects
         self.prefix = prefix.removesuffix("/")
+        # An invalid prefix should fail now.
         self._open(Terms())
 
     def __repr__(self) -> str:
@@ -83,10 +89,10 @@ def latest(
 
 def steps(self: _Base, *, cluster_only: bool = False, timeout: float | None = None) -> Steps[list[Checkpoint]]:
     """Returns all checkpoints, complete or not, by ascending step. An origin that is down causes a `RuntimeWarning`."""
-    found, failure = yield from call(self._open(Terms(timeout=timeout, cluster_only=cluster_only)).steps())
+    checkpoints, failure = yield from call(self._open(Terms(timeout=timeout, cluster_only=cluster_only)).steps())
     if failure:
         warnings.warn(f"checkpoints that only the origin has are left out: {failure}", RuntimeWarning, stacklevel=4)
-    return [Checkpoint(**fields) for fields in found]
+    return [Checkpoint(**fields) for fields in checkpoints]
 
 
 def wait_for(self: _Base, step: int, timeout: Seconds = 3600.0) -> Steps[Checkpoint]:
@@ -129,9 +135,9 @@ def keep_last(
     """
     run = self._open(Terms(timeout=timeout, include_origin_only=include_origin_only))
     every = None if keep_every is None else _number("keep_every", keep_every)
-    found, results, messages = yield from call(run.keep_last(_number("n", n), every, seconds(grace), dry_run))
+    checkpoints, results, messages = yield from call(run.keep_last(_number("n", n), every, seconds(grace), dry_run))
     _warn(messages)
-    outcomes = list(zip(found, checked([it["key"] for it in found], results), strict=True))
+    outcomes = list(zip(checkpoints, checked([it["key"] for it in checkpoints], results), strict=True))
     _warn(f"{it['key']} is not deleted yet: {why}" for it, (action, why) in outcomes if action == "postponed")
     return [it["step"] for it, (action, _) in outcomes if action == "deleted"]
 
@@ -172,15 +178,15 @@ def rewind(
 
 def _finish(removal: "_native.Call[_native._Pruned]") -> Steps[tuple[list[int], list[str]]]:
     """Returns the deleted steps and the warnings, or raises if a delete is unfinished."""
-    found, results, messages = yield from call(removal)
+    checkpoints, results, messages = yield from call(removal)
     items: list[tuple[str, str] | QuarryError] = []
-    for fields, result in zip(found, results, strict=True):
+    for fields, result in zip(checkpoints, results, strict=True):
         if isinstance(result, tuple) and result[0] == "postponed":
             items.append(error := UnavailableError(f"{fields['key']} is not deleted yet: {result[1]}"))
             error.retryable = True
         else:
             items.append(result)
-    outcomes = list(zip(found, checked([it["key"] for it in found], items), strict=True))
+    outcomes = list(zip(checkpoints, checked([it["key"] for it in checkpoints], items), strict=True))
     return [it["step"] for it, (action, _) in outcomes if action == "deleted"], [*messages]
 
 

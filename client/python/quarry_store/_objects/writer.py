@@ -55,6 +55,7 @@ class Put:
             yield from self.finish()
 
     def end(self, state: Literal["finished", "aborted", "failed"]) -> None:
+        """Records how an open put has ended, and releases the native writer. A published object stays."""
         if self.state == "open":
             self.state = state
             self._native.abort()

@@ -24,13 +24,14 @@ _idle: WeakKeyDictionary[Link, list[_Arena]] = WeakKeyDictionary()
 
 @contextmanager
 def arena(link: Link) -> Iterator[memoryview]:
-    """Lends registered memory of two halves. Later loads reuse it, so an RDMA card pins it once."""
+    """Provides registered memory of two halves. Later loads reuse it, so an RDMA card pins it once."""
     client = link.client()
     idle = _idle.setdefault(link, [])
     try:
         owner, memory = idle.pop()
     except IndexError:
         owner = None
+    # No arena is idle, or it was registered with another connection, as before a fork.
     if owner is not client:
         memory = memoryview(mmap.mmap(-1, 2 * HALF_BYTES, mmap.MAP_PRIVATE))
         client.register(memory).wait()

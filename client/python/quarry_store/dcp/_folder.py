@@ -79,7 +79,10 @@ class Folder:
 
         It removes the marker of a broken checkpoint and the parts of failed saves, so it must precede all puts.
         """
-        if self._is_taken() and not (self._remove_broken() and not self._is_taken()):
+        is_taken = self._is_taken()
+        if is_taken and self._remove_broken():
+            is_taken = self._is_taken()
+        if is_taken:
             advice = "save another step, or first call the run's `rewind` or `delete`"
             raise AlreadyExistsError(f"{self.url} already has a checkpoint: {advice}")
         self._remove_leftovers()
@@ -106,14 +109,15 @@ class Folder:
             if not self._remove_broken():
                 raise
             marker = self.objects.put(self.key(METADATA), metadata, **options)
-        found = self._parts()
+        listed = self._parts()
         # The listing is no snapshot, so it may show a part that was deleted before the notice was.
-        present = self.objects.stat_many([it.key for it in parts if it.key in found], timeout=self.timeout)
-        if any(key.endswith(f"/{_NOTICE}") for key in found) or _versions(present) != _versions(parts):
+        present = self.objects.stat_many([it.key for it in parts if it.key in listed], timeout=self.timeout)
+        # If another save is deleting parts, or one of ours is gone, the marker is taken back.
+        if any(key.endswith(f"/{_NOTICE}") for key in listed) or _versions(present) != _versions(parts):
             with suppress(ConflictError):
                 self.objects.delete(marker.key, if_version=marker.version, cluster_only=True, timeout=self.timeout)
             raise ConflictError(f"parts of {self.url} have expired, or another save has taken them for leftovers")
-        self._sweep(found.keys() - {part.key for part in parts})
+        self._sweep(listed.keys() - {part.key for part in parts})
 
     def wait_for_origin(self, timeout: float) -> None:
         try:
@@ -128,6 +132,7 @@ class Folder:
         return options
 
     def _is_taken(self) -> bool:
+        """Whether the folder has `.metadata`. It finds out by starting a put of that key, and aborting it."""
         # Unlike a stat, a put goes on while the origin is down. With upload "never" it would not ask the origin at all.
         options = PutOptions(upload="manual" if self.objects.origin else "never", timeout=self.timeout)
         try:
@@ -156,7 +161,7 @@ class Folder:
 
     def _remove_leftovers(self) -> bool:
         """Frees the room that failed saves take in a folder without `.metadata`. Returns whether they took any."""
-        # Uploaded pages give way by themselves, and the origin may have a marker for them.
+        # The cluster frees uploaded parts when it needs their room, and the origin may have a marker for them.
         leftovers = [key for key, it in self._parts().items() if it.state != "uploaded" or key.endswith(_NOTICE)]
         if not leftovers or self._is_taken():
             return False

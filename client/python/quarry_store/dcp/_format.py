@@ -13,7 +13,7 @@ PIECE_BYTES = 8 << 20
 EDGE_BYTES = 8 << 10
 """All but the elements of an ordinary tensor's archive lies within this many bytes of its ends."""
 ELEMENTS_ATTRIBUTE = "quarry_elements"
-"""The attribute of torch's `_StorageInfo` that holds the fields of `Elements`. Stock readers ignore it."""
+"""The attribute of torch's `_StorageInfo` that holds the fields of `Elements`. Torch's readers ignore it."""
 
 
 class Elements(NamedTuple):

@@ -1,4 +1,11 @@
-"""Turns the items of one rank's load into ranges, and reads one batch of them while it copies another."""
+"""Turns the items of one rank's load into ranges, and reads one batch of them while it copies another.
+
+An item is a slice of a saved tensor, or some pickled bytes. Torch's planner supplies the tensor to fill
+(`resolve_tensor`), and gets it back afterwards (`commit_tensor`). A saved tensor is a zip archive within a file. If the
+place of its elements is known, only the wanted ones are read: straight into the planner's tensor if type and layout
+match, and otherwise through the arena, a buffer with one half for each batch. Any other archive is read whole, and
+torch decodes it.
+"""
 
 import io
 from collections.abc import Callable, Iterator, Mapping
@@ -30,9 +37,9 @@ class _Batch:
     ranges: list[Range] = field(default_factory=list)
     reads: list[Future[None]] = field(default_factory=list)
     actions: list[Callable[[], object]] = field(default_factory=list)
-    """What follows the reads."""
+    """The copies and calls of the planner that run, in order, once the reads have ended."""
     addresses: set[int] = field(default_factory=set)
-    """Of the planner's tensors that it fills."""
+    """The addresses of the planner's tensors that the batch fills."""
 
 
 class Load:
@@ -43,7 +50,7 @@ class Load:
         self._infos = infos
         self._planner = planner
         self._is_batched = _resolves_in_batches(planner)
-        self._found: dict[Any, Elements | None] = {}
+        self._elements: dict[Any, Elements | None] = {}
         self._halves = [arena[:HALF_BYTES], arena[HALF_BYTES:]]
         self._previous = _Batch()
         self._batch = _Batch()
@@ -57,7 +64,7 @@ class Load:
             self._look_for_elements(item, info)
         self._flush()
         for item, info in located:
-            if elements := self._found.get(item.storage_index):
+            if elements := self._elements.get(item.storage_index):
                 self._add_elements(item, info, elements)
             else:
                 data = self._buffer(info.relative_path, info.offset, info.length)
@@ -65,18 +72,19 @@ class Load:
         self._flush()
 
     def _look_for_elements(self, item: ReadItem, info: Any) -> None:
+        """Locates a tensor's elements: by the note of Quarry's writer, or by reading both ends of the archive."""
         if item.type == LoadItemType.BYTE_IO or getattr(info, "transform_descriptors", None):
             return
-        if known := getattr(info, _format.ELEMENTS_ATTRIBUTE, None):
-            self._found[item.storage_index] = Elements(*known)
-        elif info.length > PAGE_BYTES and item.storage_index not in self._found:
+        if recorded := getattr(info, _format.ELEMENTS_ATTRIBUTE, None):
+            self._elements[item.storage_index] = Elements(*recorded)
+        elif info.length > PAGE_BYTES and item.storage_index not in self._elements:
             # Another writer saved it. A shorter archive costs no more to read whole.
-            self._found[item.storage_index] = None
+            self._elements[item.storage_index] = None
             self._make_room(2 * EDGE_BYTES)
             head = self._buffer(info.relative_path, info.offset, EDGE_BYTES)
             tail = self._buffer(info.relative_path, info.offset + info.length - EDGE_BYTES, EDGE_BYTES)
             self._batch.actions.append(
-                lambda: self._found.update({item.storage_index: _format.find_elements(head, tail, info.length)})
+                lambda: self._elements.update({item.storage_index: _format.find_elements(head, tail, info.length)})
             )
 
     def _add_elements(self, item: ReadItem, info: Any, elements: Elements) -> None:
@@ -104,7 +112,8 @@ class Load:
         """Reads into the planner's tensor, which an action commits."""
         target = self._resolve(item, wanted)
         if _format.is_dense(target):
-            # Tied weights share their memory, and a read verifies its bytes where they land.
+            # Tied weights share their memory, and a read verifies its bytes where they land. Two reads into the
+            # same memory must therefore not run at once.
             if target.data_ptr() in self._batch.addresses or target.data_ptr() in self._previous.addresses:
                 self._flush()
             self._add_tensor(name, base, wanted, target)
@@ -123,6 +132,11 @@ class Load:
         return whole
 
     def _add_tensor(self, name: str, base: int, wanted: Any, target: Any) -> None:
+        """Plans the reads that fill `target`.
+
+        `wanted` is a view without memory. Its offset and strides select among the elements that start at byte `base` of
+        the file `name`.
+        """
         if not wanted.numel():
             return
         if wanted.is_contiguous() and wanted.dtype == target.dtype and _format.is_plain(target):
@@ -202,6 +216,7 @@ def _resolves_in_batches(planner: LoadPlanner) -> bool:
 
 
 def _narrow(stored: Any, item: ReadItem) -> Any:
+    """Returns the slice of a saved tensor that `item` asks for."""
     for dimension, (start, length) in enumerate(zip(item.storage_offsets, item.lengths, strict=True)):
         if length != stored.size(dimension):
             stored = stored.narrow(dimension, start, length)

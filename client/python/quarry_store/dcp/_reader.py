@@ -1,4 +1,8 @@
-"""Loads of checkpoints in torch's format, whichever writer saved them."""
+"""Loads of checkpoints in torch's format, whichever writer saved them.
+
+On every rank, torch calls `read_metadata`, `set_up_storage_reader` and `prepare_local_plan`. One rank then sees all
+plans in `prepare_global_plan`, and each fills its tensors in `read_data`.
+"""
 
 import os
 import pickle

@@ -35,6 +35,7 @@ def plan_reads(ranges: Iterable[Range]) -> list[list[Range]]:
     runs = []
     pages: defaultdict[tuple[str, int], list[Range]] = defaultdict(list)
     for it in ranges:
+        # The whole pages lie between `first` and `last`: the start rounded up, and the end rounded down.
         first = min(it.start + -it.start % PAGE_BYTES, it.end)
         last = max(it.end - it.end % PAGE_BYTES, first)
         if first < last:
@@ -42,7 +43,7 @@ def plan_reads(ranges: Iterable[Range]) -> list[list[Range]]:
         for start, end in ((it.start, first), (last, it.end)):
             if start < end:
                 pages[it.name, start // PAGE_BYTES].append(it.cut(start, end))
-    return sorted([*runs, *pages.values()], key=lambda read: read[0][:2])
+    return sorted([*runs, *pages.values()], key=lambda read: (read[0].name, read[0].start))
 
 
 class Scatter:

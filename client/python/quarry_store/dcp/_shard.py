@@ -1,4 +1,8 @@
-"""The object of one rank. Whole pages go straight from the tensors' memory to the client, which avoids a copy."""
+"""The object of one rank. Whole pages go straight from the tensors' memory to the client, which avoids a copy.
+
+`QuarryWriter` appends a rank's tensors to this checkpoint shard. Shorter pieces are gathered in buffers of one page,
+and threads send the pages in parallel.
+"""
 
 from collections import deque
 from concurrent.futures import Future
@@ -56,6 +60,7 @@ class Shard:
                 self._send(number, page, page)
 
     def write_elements(self, tensor: Any, *, is_stable: bool) -> None:
+        """Appends a tensor's elements. Unless they lie in order in host memory, they are copied there in pieces."""
         if _format.is_plain(tensor):
             self.write(shared(tensor), is_stable=is_stable)
             return

@@ -22,9 +22,11 @@ class FolderStorage:
         return os.fspath(checkpoint_id).startswith("quarry://")
 
 
-def has_methods_of(planner: object, stock: type, *names: str) -> bool:
-    """Whether neither the planner nor its class replaces these methods of `stock`."""
-    return all(getattr(getattr(planner, name, None), "__func__", None) is getattr(stock, name) for name in names)
+def has_methods_of(planner: object, default_class: type, *names: str) -> bool:
+    """Whether neither the planner nor its class replaces these methods of `default_class`."""
+    return all(
+        getattr(getattr(planner, name, None), "__func__", None) is getattr(default_class, name) for name in names
+    )
 
 
 def finished(result: object) -> Any:

@@ -1,4 +1,8 @@
-"""Saves: each rank streams its items into one object, and the coordinator then puts `.metadata`."""
+"""Saves: each rank streams its items into one object, and the coordinator then puts `.metadata`.
+
+The coordinator here is the rank that torch chooses to lead a save. Torch calls `set_up_storage_writer`,
+`prepare_local_plan` and `write_data` on every rank, but `prepare_global_plan` and `finish` only on the coordinator.
+"""
 
 import io
 import os
@@ -111,6 +115,7 @@ class QuarryWriter(FolderStorage, StorageWriter):
     def finish(self, metadata: Metadata, results: list[list[WriteResult]]) -> None:
         metadata.version = _FORMAT_VERSION
         metadata.storage_meta = self.storage_meta()
+        # `_write_shard` gives each result a pair: the item's place in its file, and the stat of that file.
         metadata.storage_data = {result.index: result.storage_data[0] for shard in results for result in shard}
         shards = [shard[0].storage_data[1] for shard in results if shard]
         with self._reported():
@@ -144,6 +149,7 @@ def _element_bytes(item: Any) -> int:
 
 
 def _write_item(file: Shard, name: str, data: Any, is_stable: bool) -> Any:
+    """Appends bytes, or a tensor in the format of `torch.save`. Returns their place in the file."""
     info = _StorageInfo(name, file.size, 0)
     if isinstance(data, io.BytesIO):
         file.write(memoryview(data.getvalue()))

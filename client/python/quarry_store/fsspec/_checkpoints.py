@@ -2,6 +2,9 @@
 
 torch writes shards and `.metadata.tmp`, and then renames that to `.metadata`. Without collectives, each rank has its
 own `__RANK.metadata`. The file system knows these files by their names.
+
+A shard here is a `.distcp` file of tensors. `.metadata` is stored as a marker, and can name its parts in two ways: its
+bytes refer to files, and the cluster keeps a list of the keys and versions that it was put after.
 """
 
 import errno
@@ -16,7 +19,7 @@ from .._objects.markers import marker_options
 from .._objects.options import PutOptions
 from . import _outage
 from ._entry import Entry
-from ._names import DRAFT, METADATA, STOCK_SHARD, is_shard
+from ._names import DRAFT, METADATA, TORCH_SHARD, is_shard
 
 
 @dataclass(frozen=True)
@@ -34,10 +37,11 @@ NO_PARTS = Parts()
 
 def prepare(entry: Entry, options: PutOptions) -> Steps[PutOptions]:
     """Returns the options of a put. For a file of a save, refuses a complete folder and removes a leftover."""
-    match = STOCK_SHARD.fullmatch(entry.name) or DRAFT.fullmatch(entry.name)
+    match = TORCH_SHARD.fullmatch(entry.name) or DRAFT.fullmatch(entry.name)
     if not match:
         return options
     # torch deletes a file whose write fails, so the refusal must precede the first byte.
+    # Both the folder's marker and that of this rank count. `match[1]` is `__RANK`.
     for name in {METADATA, f"{match[1] or ''}{METADATA}"}:
         if (yield from _outage.stat_for_write(entry.sibling(name))):
             raise complete_error(entry)
@@ -62,6 +66,7 @@ def make_way(entry: Entry, options: PutOptions) -> Steps[PutOptions]:
     # A file that has never reached the origin is deleted at once, so the next save can reuse its name. The marker
     # starts the uploads of the shards, unless the caller waits for a shard itself.
     if not is_shard(entry.name):
+        # This is `.metadata.tmp`, which the origin never needs.
         return options | {"upload": "never", "wait_for_origin": None}
     if entry.objects.origin and not options.get("upload") and not options.get("wait_for_origin"):
         return options | {"upload": "manual"}
@@ -74,8 +79,8 @@ def is_local(stat: ObjectStat) -> bool:
 
 
 def put_marker(marker: Entry, content: bytes, options: PutOptions, others: Parts = NO_PARTS) -> Steps[ObjectStat]:
-    """Puts `marker` over the files that `content` refers to and over `others`, or raises unless all are intact."""
-    lengths = dict.fromkeys(others.listed, 0) | _least_lengths(marker, content)
+    """Puts a marker that names `others` and the files that `content` refers to. Raises unless all are intact."""
+    lengths = dict.fromkeys(others.listed, 0) | _required_lengths(marker, content)
     if not lengths and len(others.beside) <= Rules.NAMED_MAX:
         lengths = dict.fromkeys(others.beside, 0)
     found = yield from _find_parts(marker, {*lengths})
@@ -84,6 +89,7 @@ def put_marker(marker: Entry, content: bytes, options: PutOptions, others: Parts
             # It counts as missing, because it may be a leftover that the copy has yet to replace.
             message = f"{marker.name} names a shard that {fault}"
             raise FileNotFoundError(errno.ENOENT, message, marker.at_key(part.key).path)
+    # A part without a state exists only in the origin, and stays off the list.
     parts = [part for part in found if part.state]
     with marker.errors():
         stat = yield from handles.put(marker.objects, marker.key, content, **marker_options(options, parts))
@@ -96,7 +102,7 @@ def check_source(marker: Entry) -> Steps[list[str]]:
     with marker.errors():
         named = dict((yield from handles.named_by(marker.objects, marker.key)) or ())
         content = b"" if named else (yield from handles.get(marker.objects, marker.key)) or b""
-    lengths = _least_lengths(marker, content)
+    lengths = _required_lengths(marker, content)
     for stat in (yield from _find_parts(marker, {*named, *lengths})):
         if fault := Rules.part_fault(stat, named.get(stat.key), lengths.get(stat.key, 0)):
             raise OSError(errno.EIO, f"the checkpoint is broken: {stat.key} {fault}", marker.parent.path)
@@ -118,7 +124,7 @@ def copied_parts(source: Entry, target: Entry, targets: Mapping[str, str]) -> St
     return keys
 
 
-def _least_lengths(marker: Entry, content: bytes) -> dict[str, int]:
+def _required_lengths(marker: Entry, content: bytes) -> dict[str, int]:
     """The keys that the bytes of a marker refer to, each with the end of its last item."""
     if (files := Rules.files_in(content)) is None:
         raise OSError(errno.EIO, f"the checkpoint is broken: {marker.name} is truncated", marker.parent.path)
@@ -126,6 +132,7 @@ def _least_lengths(marker: Entry, content: bytes) -> dict[str, int]:
 
 
 def _find_parts(marker: Entry, keys: set[str]) -> Steps[list[ObjectStat]]:
+    """Returns the stat of each key, from the cluster or else the origin. Raises if one is missing."""
     found = {stat.key: stat for stat in (yield from marker.parent.records()) if stat.key in keys} if keys else {}
     for key in sorted(keys - found.keys()):
         part = marker.at_key(key).with_origin

@@ -2,6 +2,8 @@
 
 A `.metadata` whose shards are missing waits in the cluster under another name. Its writer stores it and then looks for
 the shards, and the writer of a shard stores that and then looks for it. So the last one sees all, and puts the marker.
+
+A shard here is a `.distcp` file of tensors, and the marker is `.metadata` under its real name.
 """
 
 import atexit
@@ -41,6 +43,7 @@ class _Copy:
 
     lock: threading.Lock = field(default_factory=threading.Lock)
     written: set[str] = field(default_factory=set)
+    """The names of the files that the current attempt has begun to write."""
     published: str | None = None
     """The version of the marker, if this process has put it."""
     waiting: Entry | None = None
@@ -48,7 +51,7 @@ class _Copy:
     missing: _Missing | None = None
 
     def exclusively(self, steps: Steps[T]) -> Steps[T]:
-        # A blocking acquire could not be cancelled. Each step of the holder has a deadline.
+        # A blocking acquire could not be cancelled. The wait ends, since every call under the lock has a deadline.
         while not self.lock.acquire(blocking=False):
             yield Blocking(partial(time.sleep, 0.005))
         try:
@@ -70,7 +73,7 @@ def prepare(entry: Entry, options: PutOptions) -> Steps[PutOptions]:
     marker = entry.sibling(METADATA)
 
     def steps() -> Steps[PutOptions]:
-        # The marker was put over a leftover of an earlier attempt, and the right file comes only now.
+        # The published marker names a leftover of an earlier attempt, and the right file comes only now.
         if copy.published and entry.name not in copy.written:
             yield from _withdraw(marker, copy)
         if entry.name == METADATA:
@@ -98,7 +101,7 @@ def put_marker(marker: Entry, content: bytes, options: PutOptions, others: _chec
             if error.filename not in {marker.sibling(name).path for name in parts_in(content)}:
                 raise
             yield from _leave_waiting(marker, content, options, copy)
-            yield from _complete(marker, options, copy)
+            yield from _publish_if_complete(marker, options, copy)
 
     yield from copy.exclusively(steps())
 
@@ -106,7 +109,7 @@ def put_marker(marker: Entry, content: bytes, options: PutOptions, others: _chec
 def add_shard(shard: Entry, options: PutOptions) -> Steps[None]:
     """Puts the marker that has waited, if `shard` was the last that it lacked."""
     copy = _copy_of(shard)
-    yield from copy.exclusively(_complete(shard.sibling(METADATA), options, copy))
+    yield from copy.exclusively(_publish_if_complete(shard.sibling(METADATA), options, copy))
 
 
 def drop_waiting(sibling: Entry) -> Steps[None]:
@@ -132,7 +135,8 @@ def _leave_waiting(marker: Entry, content: bytes, options: PutOptions, copy: _Co
     copy.waiting = marker.sibling(WAITING).in_cluster
 
 
-def _complete(marker: Entry, options: PutOptions, copy: _Copy) -> Steps[None]:
+def _publish_if_complete(marker: Entry, options: PutOptions, copy: _Copy) -> Steps[None]:
+    """Turns a waiting `.metadata` into the marker, if all shards that it refers to exist."""
     waiting = marker.sibling(WAITING).in_cluster
     if not (stat := (yield from waiting.stat())):
         return
@@ -155,6 +159,7 @@ def _complete(marker: Entry, options: PutOptions, copy: _Copy) -> Steps[None]:
         # A shard is being replaced, and its writer comes here again.
         return
     except FileExistsError:
+        # Another process may have published the same marker first.
         if (yield from handles.get(marker.objects, marker.key)) != content:
             raise
     with suppress(ConflictError):
@@ -172,6 +177,7 @@ def _read(entry: Entry, stat: ObjectStat) -> Steps[bytes]:
 
 
 def _withdraw(marker: Entry, copy: _Copy) -> Steps[None]:
+    """Turns the marker that this process has published back into a waiting `.metadata`."""
     stat = yield from marker.in_cluster.stat()
     if stat and stat.version == copy.published and (content := (yield from _read(marker, stat))):
         yield from drop_waiting(marker)

@@ -56,9 +56,11 @@ class Entry:
     objects: AsyncObjects
     key: str
     cluster_only: bool
+    """Whether calls ignore the objects that only the origin has."""
 
     @classmethod
     def at(cls, settings: Settings, path: str, cluster_only: bool) -> Steps[Self]:
+        """Returns the entry for `NAMESPACE/KEY`, and opens the namespace unless it was opened lately."""
         name, _, key = path.partition("/")
         namespace = _namespaces.get((settings, name))
         if namespace is None or time.monotonic() - namespace.opened_at > REOPEN_AFTER:
@@ -170,12 +172,12 @@ class Entry:
     def open(self) -> Steps[Opened]:
         if not self.key:
             raise IsADirectoryError(errno.EISDIR, "a namespace is a folder", self.path)
-        # A load reads many short ranges of a shard, which should evict nothing from the data nodes' memory.
+        # A load reads many short ranges of this file, which should evict nothing from the data nodes' memory.
         with self.errors():
             return (yield from self.objects._open(self.key, None, read_once=self.key.endswith(".distcp")))
 
     def delete(self, only: ObjectStat | None = None) -> Steps[Literal["done", "pending"] | None]:
-        """Deletes what `stat` finds, and so also an object that only the origin has. `only` spares any other."""
+        """Deletes what `stat` finds, even an object that only the origin has. With `only`, just that version."""
         if not self.key:
             return None
         deletion = handles.delete(

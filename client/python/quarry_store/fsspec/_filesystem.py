@@ -1,4 +1,10 @@
-"""The file system that fsspec creates for `quarry://` URLs. It maps each of fsspec's operations to calls on objects."""
+"""The file system that fsspec creates for `quarry://` URLs. It maps each of fsspec's operations to calls on objects.
+
+fsspec derives its blocking methods from the async ones whose names start with an underscore. The files of PyTorch
+checkpoints get special care. A marker (`.metadata`) is written after its shards (`.distcp`) and deleted before them, so
+that no partial checkpoint looks complete. `_outage` answers while the origin is unreachable. `_rules` guards moves and
+deletes, and its watches warn if one has harmed a run's checkpoints.
+"""
 
 import asyncio
 import errno
@@ -296,12 +302,12 @@ class QuarryFileSystem(AsyncFileSystem):
         for index, (path, start, end) in enumerate(zip(paths, starts, ends, strict=True)):
             by_path.setdefault(path, {})[index] = start, end
         results: dict[int, bytes | Exception] = {}
-        slots = asyncio.Semaphore(self.batch_size)
+        permits = asyncio.Semaphore(self.batch_size)
 
         async def read(path: str) -> None:
             wanted = by_path[path]
             try:
-                results.update(zip(wanted, await self._read(path, [*wanted.values()], slots), strict=True))
+                results.update(zip(wanted, await self._read(path, [*wanted.values()], permits), strict=True))
             except Exception as error:
                 if on_error != "return":
                     raise
@@ -310,21 +316,21 @@ class QuarryFileSystem(AsyncFileSystem):
         await self._each(read, by_path)
         return [results[index] for index in range(len(paths))]
 
-    async def _read(self, path: str, bounds: list[Bounds], slots: asyncio.Semaphore) -> list[bytes]:
+    async def _read(self, path: str, bounds: list[Bounds], permits: asyncio.Semaphore) -> list[bytes]:
         """Starts over if the object changes meanwhile."""
         entry = await self._entry(path)
         for _ in range(handles._OVERWRITES_PER_READ if entry.objects.overwrite else 1):
             with suppress(ConflictError):
-                return await self._read_version(entry, bounds, slots)
-        return await self._read_version(entry, bounds, slots)
+                return await self._read_version(entry, bounds, permits)
+        return await self._read_version(entry, bounds, permits)
 
-    async def _read_version(self, entry: Entry, bounds: list[Bounds], slots: asyncio.Semaphore) -> list[bytes]:
+    async def _read_version(self, entry: Entry, bounds: list[Bounds], permits: asyncio.Semaphore) -> list[bytes]:
         opened = await complete_async(entry.open())
         spans = [range(opened.stat.size)[start:end] for start, end in bounds]
         results = [b""] * len(spans)
 
         async def fetch(read: _ranges.Read) -> None:
-            async with slots:
+            async with permits:
                 data = await complete_async(opened.read(read.span))
             for index in read.serves:
                 results[index] = data[spans[index].start - read.span.start : spans[index].stop - read.span.start]
@@ -574,6 +580,7 @@ class QuarryFileSystem(AsyncFileSystem):
             await self._delete_folders(plan.folders)
 
     async def _move_files(self, plan: Plan, recursive: bool, options: dict[str, Any]) -> None:
+        """Copies the files, waits for the uploads that the copies need, and then deletes the copied versions."""
         copied: dict[str, ObjectStat] = {}
         messages: list[str] = []
 
@@ -634,9 +641,9 @@ class QuarryFileSystem(AsyncFileSystem):
 
     async def _remove_matches(self, given: list[str], recursive: bool, maxdepth: int | None) -> None:
         """Deletes what folders and patterns select."""
-        named = [path for path in given if not has_magic(path)]
+        literal_paths = [path for path in given if not has_magic(path)]
         empties_folders = recursive and not maxdepth
-        folder = await self._entry(given[0]) if len(given) == len(named) == 1 else None
+        folder = await self._entry(given[0]) if len(given) == len(literal_paths) == 1 else None
         cluster_only = bool(folder and not maxdepth and await complete_async(_outage.is_only_in_cluster(folder)))
         if folder and cluster_only:
             entries = [folder.in_cluster.at_key(stat.key) for stat in await complete_async(folder.records())]
@@ -645,7 +652,7 @@ class QuarryFileSystem(AsyncFileSystem):
                 entries = await self._entries(await self._expand_path(given, recursive=recursive, maxdepth=maxdepth))
             except FileNotFoundError:
                 # No listing shows the empty folder of an S3 tool.
-                if empties_folders and await self._delete_folders(named):
+                if empties_folders and await self._delete_folders(literal_paths):
                     return
                 raise
         paths = [entry.path for entry in entries]
@@ -653,7 +660,7 @@ class QuarryFileSystem(AsyncFileSystem):
         watches = await complete_async(_rules.watch(entries))
         await self._delete(paths, cluster_only=cluster_only)
         if empties_folders:
-            await self._delete_folders([*named, *folders_above(paths).intersection(paths)])
+            await self._delete_folders([*literal_paths, *folders_above(paths).intersection(paths)])
         await complete_async(_rules.warn_after_removal(watches))
 
     async def _delete_folders(self, paths: Iterable[str]) -> int:
@@ -693,6 +700,7 @@ class QuarryFileSystem(AsyncFileSystem):
             prefix = Rules.parts_prefix(marker)
             if prefix and any(path.startswith(prefix) for path in others):
                 raise _checkpoints.pending_error(marker)
+        # One shard per folder suffices to check that the folder's marker is gone.
         await self._each(release, {self._parent(path): path for path in paths if is_shard(path)}.values())
         await self._each(delete, others)
         if pending := [path for path, result in results.items() if result == "pending"]:

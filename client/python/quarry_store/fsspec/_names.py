@@ -12,7 +12,9 @@ METADATA = Rules.METADATA
 WAITING = ".metadata.waiting"
 """A `.metadata` that was copied before its shards."""
 DRAFT = re.compile(r"(__\d+)?\.metadata\.tmp")
-STOCK_SHARD = re.compile(r"(__\d+)_\d+\.distcp")
+"""The name under which torch writes a marker before it renames it. The group is `__RANK`, if any."""
+TORCH_SHARD = re.compile(r"(__\d+)_\d+\.distcp")
+"""A checkpoint shard as torch names it: `__RANK_NUMBER.distcp`."""
 SAVED_SHARD = re.compile(r"(?P<stem>__(?P<rank>\d+)_\d+)(?P<save>\.save-[0-9a-f]{16})?\.distcp")
 """A shard with torch's name, or with one that is unique to its save."""
 
@@ -20,6 +22,7 @@ step_of = Rules.step_of
 
 
 def is_marker(path: str) -> bool:
+    """Whether the file is a checkpoint's `.metadata`, or the `__RANK.metadata` of one rank."""
     return Rules.parts_prefix(path) is not None
 
 
@@ -38,7 +41,10 @@ def parts_in(content: bytes) -> set[str]:
 
 
 def renamed(content: bytes, names: Mapping[str, str]) -> bytes:
-    """Replaces the texts of a pickle that are keys of `names`. Frames are optional and state lengths, so they go."""
+    """Replaces the strings in a pickle that are keys of `names`.
+
+    Pickle's FRAME opcodes state lengths that would then be wrong. They are optional, so they are dropped.
+    """
     result = bytearray()
     for (code, argument, start), (_, _, end) in pairwise(pickletools.genops(content)):
         if code.name.endswith("BINUNICODE") and isinstance(argument, str) and argument in names:

@@ -1,6 +1,10 @@
 """Answers a trainer's questions while the origin is away, from the cluster and from what this process has seen.
 
 A question raises the origin's error if a guess could make a trainer start over, or hide a file of a data set.
+
+The origin is "away" for a while after it has failed a request. Each question has two forms: `ask` includes the origin,
+and notes in `_runs` which steps a run has. `fallback` uses the cluster and those notes, and raises `_NoAnswerError` if
+they do not suffice.
 """
 
 import time
@@ -15,16 +19,17 @@ from ._entry import Details, Entry, Memory, folder_details
 from ._names import METADATA, step_of
 
 T = TypeVar("T")
-Known: TypeAlias = dict[str, bool | None]
+SeenSteps: TypeAlias = dict[str, bool | None]
 """Whether each step folder of a run has `.metadata`; `None` if that was never asked."""
 
 ASK_AGAIN_AFTER = 30.0
-"""Each question would otherwise wait for the timeout. For this many seconds, those that have an answer do not."""
+"""For this many seconds after a failure, the fallback comes first, so that not every question waits for a timeout."""
 _ENDS_OF_SAVES = (METADATA, "model.safetensors.index.json")
 """The files by which torchtitan tells a checkpoint from a failed save."""
 
 _failed_at: Memory[float] = Memory()
-_runs: Memory[Known] = Memory()
+_runs: Memory[SeenSteps] = Memory()
+"""The steps seen in each folder. An empty dictionary means that the folder was seen to be empty."""
 
 
 class _NoAnswerError(Exception):
@@ -66,11 +71,12 @@ def stat_for_write(entry: Entry) -> Steps[ObjectStat | None]:
 
 
 def note_marker(marker: Entry, exists: bool) -> None:
+    """Remembers whether a step has its `.metadata`. Ignores any other file."""
     folder = marker.parent
     if marker.name == METADATA and folder.key and step_of(folder.key) is not None:
         # A missing marker alone says nothing about the run's other steps.
-        if (known := _runs.get(folder.parent)) is not None:
-            known[folder.name] = exists
+        if (seen := _runs.get(folder.parent)) is not None:
+            seen[folder.name] = exists
         elif exists:
             _runs.set(folder.parent, {folder.name: True})
 
@@ -104,7 +110,7 @@ def is_file(entry: Entry) -> Steps[bool]:
         if (yield from entry.record()):
             return True
         if entry.name in _ENDS_OF_SAVES and step_of(entry.parent.key) is not None:
-            if entry.name == METADATA and _known(entry.parent.parent).get(entry.parent.name):
+            if entry.name == METADATA and _seen_steps(entry.parent.parent).get(entry.parent.name):
                 return True
             # The cluster that got the first files of a save would also have got its last.
             if (yield from entry.parent.is_folder()):
@@ -119,7 +125,7 @@ def is_folder(entry: Entry) -> Steps[bool]:
         exists = yield from entry.is_folder()
         if not exists and not entry.cluster_only:
             _runs.set(entry, {})
-        elif exists and not _known(entry):
+        elif exists and not _seen_steps(entry):
             _runs.drop(entry)
         return exists
 
@@ -135,23 +141,24 @@ def is_folder(entry: Entry) -> Steps[bool]:
 
 def list_folder(entry: Entry) -> Steps[list[Details]]:
     def ask() -> Steps[list[Details]]:
-        found = yield from entry.children()
+        children = yield from entry.children()
         if not entry.cluster_only:
-            if (steps := _steps_in(found)) or not found:
-                _runs.set(entry, {name: _known(entry).get(name) for name in steps})
+            if (steps := _steps_in(children)) or not children:
+                _runs.set(entry, {name: _seen_steps(entry).get(name) for name in steps})
             else:
                 _runs.drop(entry)
-        return found
+        return children
 
     def fallback(entry: Entry) -> Steps[list[Details]]:
-        found = yield from entry.children()
-        steps = _steps_in(found)
+        children = yield from entry.children()
+        steps = _steps_in(children)
         if _runs.get(entry) is None:
+            # Without notes, the cluster's listing is safe only if it has a checkpoint to resume from.
             for name in reversed(steps):
                 if (yield from entry.child(f"{name}/{METADATA}").record()):
-                    return found
+                    return children
             raise _NoAnswerError
-        return found + [folder_details(entry.child(name).path) for name in _remembered_steps(entry) - {*steps}]
+        return children + [folder_details(entry.child(name).path) for name in _remembered_steps(entry) - {*steps}]
 
     return (yield from _answer(entry, ask(), fallback))
 
@@ -174,7 +181,11 @@ def is_only_in_cluster(folder: Entry) -> Steps[bool]:
 
 
 def delete(entry: Entry) -> Steps[Literal["done", "pending"] | None]:
-    """Deletes the cluster's object also while the origin cannot say whether it hides another."""
+    """Deletes the cluster's object, even while the origin is away.
+
+    The origin may have another object under the same key, which would then show. If the origin answers, that is deleted
+    too.
+    """
     result = yield from entry.in_cluster.delete()
     if entry.cluster_only or not entry.objects.origin:
         return result
@@ -185,14 +196,14 @@ def delete(entry: Entry) -> Steps[Literal["done", "pending"] | None]:
     return result
 
 
-def _known(run: Entry) -> Known:
+def _seen_steps(run: Entry) -> SeenSteps:
     return _runs.get(run) or {}
 
 
 def _remembered_steps(run: Entry) -> set[str]:
-    return {name for name, has_marker in [*_known(run).items()] if has_marker is not False}
+    return {name for name, has_marker in [*_seen_steps(run).items()] if has_marker is not False}
 
 
-def _steps_in(found: Iterable[Details]) -> list[str]:
-    folders = (details["name"] for details in found if details["type"] == "directory")
+def _steps_in(children: Iterable[Details]) -> list[str]:
+    folders = (details["name"] for details in children if details["type"] == "directory")
     return [path.rpartition("/")[2] for path in folders if step_of(path) is not None]

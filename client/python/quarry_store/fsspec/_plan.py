@@ -1,6 +1,9 @@
 """Turns the arguments of `get`, `put`, `copy` and `mv` into pairs of files, before a byte moves.
 
 Fsspec decides the targets. This module adds the folders that it would skip, and refuses pairs that would lose bytes.
+
+A marker here is a checkpoint's `.metadata`, which must be written after the files beside it. To learn the targets, each
+`plan_*` runs fsspec's own method on a `_Recorder`, which transfers nothing.
 """
 
 import errno
@@ -43,7 +46,10 @@ class Plan:
         self.order: Order = "markers last" if is_whole else "any"
 
     def keys_beside(self, marker: str) -> list[str]:
-        """The keys that are the parts of the target `marker`, unless its list or its bytes name some."""
+        """Returns the keys of the files that this call writes beside `marker`, without markers and their drafts.
+
+        They become the parts of a marker that does not name any itself.
+        """
         prefix = Rules.parts_prefix(marker)
         if not prefix or not Rules.is_marker_by_name(marker.partition("/")[2]):
             return []
@@ -176,6 +182,10 @@ async def _object(fs: AsyncFileSystem, path: str) -> tuple[Objects, str]:
 
 
 def _refuse_clash(copies: list[tuple[str, tuple[Objects, str] | str, tuple[Objects, str] | str]]) -> None:
+    """Raises if the copies would overwrite each other's files.
+
+    Each has a name for the message, a source and a target. Those two are a namespace with a key, or a local path.
+    """
     if clash := Rules.find_clash(copies):
         raise OSError(errno.EINVAL, f"nothing is copied: {clash}")
 

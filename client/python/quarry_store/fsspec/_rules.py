@@ -1,4 +1,8 @@
-"""Calls the client's rules for moves and deletes, and reports their results as a file system does."""
+"""Calls the client's rules for moves and deletes, and reports their results as a file system does.
+
+The native `Rules` keep a move or delete from losing checkpoints. A `RunWatch` records how safely a run's checkpoints
+are stored before a change, and returns warnings afterwards if the change has harmed them.
+"""
 
 import errno
 import warnings
@@ -12,7 +16,7 @@ from ._entry import Entry
 
 
 def warn(message: str) -> None:
-    # The caller's frames are on another thread.
+    # The caller's frames are on another thread, so no `stacklevel` could point to its line.
     warnings.warn(message, RuntimeWarning, stacklevel=1)
 
 
@@ -24,7 +28,10 @@ def secure_copy(source: Entry, target: Entry) -> Steps[str | None]:
 
 
 def await_successors(removed: Iterable[Entry], timeout: float) -> Steps[None]:
-    """Raises unless the origins can do without the checkpoints among `removed` within `timeout` seconds."""
+    """Before the origin's last checkpoint of a run is removed, waits until a later one is uploaded.
+
+    Raises `OSError` after `timeout` seconds, or at once if the origin has just failed.
+    """
     for root, keys in _by_namespace(removed):
         call = Rules.await_successors(_handle(root), keys, 0 if _outage.is_away(root) else timeout)
         with root.errors():
@@ -55,6 +62,7 @@ def warn_after_removal(watches: Iterable[RunWatch]) -> Steps[None]:
 
 
 def _by_namespace(entries: Iterable[Entry]) -> Iterable[tuple[Entry, list[str]]]:
+    """Returns the root folder of each namespace, with the keys of its entries."""
     groups: dict[str, tuple[Entry, list[str]]] = {}
     for entry in entries:
         _, keys = groups.setdefault(entry.objects.name, (entry, []))

@@ -2,6 +2,10 @@
 
 Torch would write over the old shards. They stay whole instead: the new ones get names of their own, and
 `.metadata.tmp` is changed to refer to those. The old ones go after torch has renamed it to `.metadata`.
+
+A shard here is a `.distcp` file of tensors. One with such a name of its own is staged until a marker (`.metadata`)
+refers to it. A save calls `begin`, `prepare_shard` for each shard, `put_draft` for `.metadata.tmp`, and `commit` for
+the rename. A rollback is torchtitan's resuming from an earlier step, after which it saves the later ones again.
 """
 
 import errno
@@ -19,7 +23,7 @@ from .._objects.options import PutOptions
 from ..errors import ConflictError, QuarryError
 from . import _checkpoints, _copies, _outage
 from ._entry import Entry, Memory
-from ._names import METADATA, SAVED_SHARD, STOCK_SHARD, is_marker, parts_in, renamed, step_of
+from ._names import METADATA, SAVED_SHARD, TORCH_SHARD, is_marker, parts_in, renamed, step_of
 
 _REPLACE_TIMEOUT = 600.0
 """How long the new `.metadata` waits for the origin to delete the old one, in seconds."""
@@ -53,6 +57,7 @@ def begin(folder: Entry) -> Steps[None]:
     if rank != 0:
         return
     for stat in stats:
+        # Each rank replaces its own leftover. Rank 0 deletes those of ranks that this job no longer has.
         match = SAVED_SHARD.fullmatch(stat.key.removeprefix(folder.prefix))
         if match and int(match["rank"]) >= size and _checkpoints.is_local(stat):
             with suppress(ConflictError):
@@ -84,7 +89,7 @@ def put_draft(draft: Entry, content: bytes, options: PutOptions, may_replace: bo
         name = stat.key.removeprefix(draft.parent.prefix)
         names[f"{name.partition('.')[0]}.distcp"] = name
     if marker:
-        if missing := sorted(filter(STOCK_SHARD.fullmatch, parts_in(content) - names.keys())):
+        if missing := sorted(filter(TORCH_SHARD.fullmatch, parts_in(content) - names.keys())):
             raise FileNotFoundError(errno.ENOENT, "the save lacks a shard", draft.sibling(missing[0]).path)
         # This raises while the origin is away: the delete would stay pending, and keep the new marker out.
         if not _checkpoints.is_local(marker):
@@ -97,35 +102,39 @@ def commit(draft: Entry, marker: Entry, options: PutOptions) -> Steps[None]:
     """Renames `draft` to `marker`, and deletes the shards that this leaves without use."""
     opened = yield from draft.open()
     content = yield from opened.read(range(opened.stat.size))
-    named = parts_in(content)
-    replaces = any(match and match["save"] for match in map(SAVED_SHARD.fullmatch, named))
+    referenced = parts_in(content)
+    replaces = any(match and match["save"] for match in map(SAVED_SHARD.fullmatch, referenced))
     options = PutOptions(content_type=opened.stat.content_type, metadata=opened.stat.metadata) | options
     if replaces:
         options["timeout"] = _REPLACE_TIMEOUT
     yield from _checkpoints.put_marker(marker, content, options)
     yield from draft.delete(opened.stat)
     try:
-        if named and marker.name == METADATA:
-            yield from _delete_unused_shards(marker.parent, named, replaces)
+        if referenced and marker.name == METADATA:
+            yield from _delete_unused_shards(marker.parent, referenced, replaces)
     except (QuarryError, OSError) as error:
         message = f"{marker.parent.path} is complete, but shards of an earlier save remain in it: {error}"
         warnings.warn(message, RuntimeWarning, stacklevel=1)
 
 
-def _delete_unused_shards(folder: Entry, named: set[str], replaces: bool) -> Steps[None]:
+def _delete_unused_shards(folder: Entry, referenced: set[str], replaces: bool) -> Steps[None]:
     cluster_only = folder.cluster_only or not replaces
     _, stats = yield from handles.list_folder(folder.objects, folder.prefix, cluster_only=cluster_only)
-    found = {stat.key.removeprefix(folder.prefix): stat for stat in stats}
+    by_name = {stat.key.removeprefix(folder.prefix): stat for stat in stats}
     # The markers of single ranks may name the others.
-    if any(is_marker(name) for name in found.keys() - {METADATA}):
+    if any(is_marker(name) for name in by_name.keys() - {METADATA}):
         return
-    unused = [stat for name, stat in found.items() if name not in named and SAVED_SHARD.fullmatch(name)]
+    unused = [stat for name, stat in by_name.items() if name not in referenced and SAVED_SHARD.fullmatch(name)]
     if keys := [stat.key for stat in unused if replaces or _checkpoints.is_local(stat)]:
         yield from handles.delete_many(folder.objects, keys, include_origin_only=not cluster_only)
 
 
 def _marker_to_replace(entry: Entry, may_replace: bool) -> Steps[ObjectStat | None]:
-    """The folder's `.metadata`, if the job has gone back behind it: it existed when an earlier step was loaded."""
+    """Returns the folder's `.metadata`, if it has one that this save may replace.
+
+    The save may do so with `may_replace`, or after a rollback: if the marker already existed when this process loaded
+    an earlier step.
+    """
     step = step_of(entry.parent.key)
     load = _loads.get(entry.parent.parent)
     rolled_back_at = load.loaded_at if load and step is not None and load.step < step else None
@@ -139,8 +148,8 @@ def _marker_to_replace(entry: Entry, may_replace: bool) -> Steps[ObjectStat | No
 def _staged(entry: Entry, prefix: str, marker: ObjectStat | None) -> Steps[list[ObjectStat]]:
     """The shards beside `entry` whose keys start with `prefix`, that have a name of their own and no marker."""
     _, stats = yield from handles.list_folder(entry.objects, prefix, cluster_only=True)
-    found = {stat.key.removeprefix(entry.parent.prefix): stat for stat in stats}
-    names = {name for name in found if (match := SAVED_SHARD.fullmatch(name)) and match["save"]}
+    by_name = {stat.key.removeprefix(entry.parent.prefix): stat for stat in stats}
+    names = {name for name in by_name if (match := SAVED_SHARD.fullmatch(name)) and match["save"]}
     if names and marker:
         names -= parts_in((yield from handles.get(entry.objects, marker.key)) or b"")
-    return [found[name] for name in sorted(names)]
+    return [by_name[name] for name in sorted(names)]

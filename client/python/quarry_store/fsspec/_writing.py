@@ -1,4 +1,13 @@
-"""Puts, and files that publish their object whole or not at all."""
+"""Puts, and files that publish their object whole or not at all.
+
+The file system writes through this module. An `Entry` is one of its paths. Most files are a plain put, but those of a
+PyTorch checkpoint follow rules. Its shards are the `.distcp` files with the tensors. Its marker is `.metadata`, which
+makes it count as complete, and so may appear only when all shards exist. These files arrive in three ways:
+
+- Torch saves them: it writes the shards, then `.metadata.tmp`, and renames that to `.metadata`. See `_saves`.
+- In the `Order` "markers last", one call copies the shards first. `_checkpoints` refuses a marker that lacks one.
+- In the `Order` "any", separate calls copy them. `_copies` holds an early marker back until the last shard arrives.
+"""
 
 import errno
 import io
@@ -19,7 +28,7 @@ from . import _checkpoints, _copies, _outage, _saves
 from ._callers import Caller, reported_to_trainer
 from ._checkpoints import NO_PARTS, Parts
 from ._entry import Entry
-from ._names import METADATA, STOCK_SHARD, is_marker, is_shard
+from ._names import METADATA, TORCH_SHARD, is_marker, is_shard
 from ._plan import Order
 
 BUFFER_BYTES = 256 << 10
@@ -35,6 +44,10 @@ def _check_key(entry: Entry) -> None:
 
 
 def _prepare(entry: Entry, options: PutOptions, order: Order) -> Steps[PutOptions]:
+    """Returns the options for the put of a file.
+
+    For a file of a checkpoint, it first refuses a folder that is complete, and deletes the leftover of a failed save.
+    """
     _check_key(entry)
     if order == "any" and (is_shard(entry.name) or entry.name == METADATA):
         return (yield from _copies.prepare(entry, options))
@@ -42,22 +55,28 @@ def _prepare(entry: Entry, options: PutOptions, order: Order) -> Steps[PutOption
 
 
 def _conclude(entry: Entry, options: PutOptions, order: Order) -> Steps[None]:
-    """Follows the put of a file. `options` are the caller's, not those from `_prepare`."""
+    """After the put of a shard, publishes a marker that was waiting only for that shard.
+
+    `options` apply to the marker, so they are the caller's and not the shard's from `_prepare`.
+    """
     if order == "any" and is_shard(entry.name):
         yield from _copies.add_shard(entry, options)
 
 
 def put(entry: Entry, data: Data, options: PutOptions) -> Steps[None]:
+    """Stores bytes for fsspec's `pipe`, which writes its markers last."""
     if is_marker(entry.key):
         yield from _checkpoints.put_marker(entry, bytes(source(data)), options)
         return
     prepared = yield from _prepare(entry, options, "markers last")
     with entry.errors():
         yield from handles.put(entry.objects, entry.key, data, **prepared)
+    # Another call may still have left a marker waiting for this shard.
     yield from _conclude(entry, options, "any")
 
 
 def put_file(entry: Entry, path: str, options: PutOptions, order: Order, parts: Parts) -> Steps[None]:
+    """Stores the local file `path`. If it is a marker, it also names the keys in `parts`."""
     if is_marker(entry.key):
         content = yield Blocking(Path(path).read_bytes)
         draft = yield from Draft.begin(entry, options, order, parts)
@@ -71,21 +90,26 @@ def put_file(entry: Entry, path: str, options: PutOptions, order: Order, parts: 
 
 
 class Draft:
-    """An open put. A checkpoint's `.metadata` waits in memory instead: its put depends on its bytes."""
+    """A file that is being written, and is not yet visible.
+
+    Its bytes normally stream into an open put. Those of a marker are gathered in memory, because its put must name the
+    shards, and only its bytes say which those are.
+    """
 
     def __init__(self, entry: Entry, sink: Put | bytearray, end: Callable[[bytes], Steps[object]] | None) -> None:
-        """`end` gets the bytes that have waited, or none after a put."""
+        """`publish` calls `end` last, with the gathered bytes, or with empty ones if `sink` is a put."""
         self.entry = entry
         self._sink = sink
         self._end = end
 
     @classmethod
     def begin(cls, entry: Entry, options: PutOptions, order: Order, parts: Parts = NO_PARTS) -> Steps[Self]:
-        """A marker also names the keys in `parts`."""
+        """Starts a file. If it is a marker, it also names the keys in `parts`."""
         prepared = yield from _prepare(entry, options, order)
         if order == "any" and entry.name == METADATA:
             return cls(entry, bytearray(), lambda content: _copies.put_marker(entry, content, options, parts))
         if is_marker(entry.key):
+            # The marker's put starts only at the end, so an existing file is refused here.
             is_exclusive = options.get("if_absent") or not entry.objects.overwrite
             if is_exclusive and (yield from _outage.stat_for_write(entry)):
                 raise FileExistsError(errno.EEXIST, "the object exists", entry.path)
@@ -94,11 +118,12 @@ class Draft:
 
     @classmethod
     def begin_for_torch(cls, entry: Entry, options: PutOptions, may_replace: bool) -> Steps[Self]:
+        """Starts a file of a save of torch. With `may_replace`, the save may replace a complete checkpoint."""
         if entry.name == f"{METADATA}.tmp":
             return cls(entry, bytearray(), lambda content: _saves.put_draft(entry, content, options, may_replace))
-        if not STOCK_SHARD.fullmatch(entry.name):
+        if not TORCH_SHARD.fullmatch(entry.name):
             return (yield from cls.begin(entry, options, "markers last"))
-        # The save waits once, for its marker.
+        # No shard waits for its upload. The marker is uploaded after the shards, so its wait covers them.
         entry, options = yield from _saves.prepare_shard(entry, options | {"wait_for_origin": None}, may_replace)
         return cls(entry, (yield from _create(entry, options)), None)
 
@@ -163,6 +188,7 @@ class WriteFile(io.BufferedIOBase):
         self._buffer = bytearray(start)
         self._size = len(start)
         self._is_in_block = False
+        # A file may be opened inside an `except` block. That earlier exception must not make `close` discard it.
         self._handled_at_open = sys.exception()
         self._pid = os.getpid()
         self._state = "open"
