@@ -7,13 +7,14 @@ use std::path::Path;
 ///
 /// # Errors
 /// [`ClusterError`].
-pub fn cluster(named: &str, credentials: Option<&Path>) -> Result<Cluster, ClusterError> {
-    if names_an_object(named) {
+pub fn cluster(location: &str, credentials: Option<&Path>) -> Result<Cluster, ClusterError> {
+    if names_an_object(location) {
         let expected =
             "a file or quarry://HOST:PORT,HOST:PORT?uuid=..&root=.. (quarry://NAMESPACE/KEY names an object)";
-        return Err(ClusterError::Value { what: "the cluster", expected, found: named.to_owned() });
+        return Err(ClusterError::Value { what: "the cluster", expected, found: location.to_owned() });
     }
-    let cluster = if named.starts_with("quarry://") { Cluster::parse(named) } else { Cluster::from_file(named) }?;
+    let cluster =
+        if location.starts_with("quarry://") { Cluster::parse(location) } else { Cluster::from_file(location) }?;
     Ok(match credentials {
         Some(file) => cluster.with_credentials(file),
         None => cluster,

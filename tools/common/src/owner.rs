@@ -24,13 +24,14 @@ use std::{
 /// # Errors
 /// If root may not change its user, as in a container without capabilities.
 pub fn write_as_owner_of(folder: &Path) -> Result<(), Failure> {
-    let Some((path, found)) = nearest_existing(folder) else { return Ok(()) };
-    let is_shared = Mode::from_raw_mode(found.mode()).contains(Mode::SVTX);
-    if !geteuid().is_root() || found.uid() == 0 || is_shared {
+    let Some((path, metadata)) = nearest_existing(folder) else { return Ok(()) };
+    // The sticky bit marks a folder that all users share, such as `/tmp`.
+    let is_shared = Mode::from_raw_mode(metadata.mode()).contains(Mode::SVTX);
+    if !geteuid().is_root() || metadata.uid() == 0 || is_shared {
         return Ok(());
     }
-    switch_user(Uid::from_raw(found.uid()), Gid::from_raw(found.gid())).map_err(|error| {
-        let owner = user_name(found.uid());
+    switch_user(Uid::from_raw(metadata.uid()), Gid::from_raw(metadata.gid())).map_err(|error| {
+        let owner = user_name(metadata.uid());
         Failure::error(format!("cannot write as the user {owner}, who owns {}: {error}", path.display()))
             .hint(run_as(&owner))
     })
@@ -57,7 +58,9 @@ pub fn explain_folder(failure: Failure, folder: &Path) -> Failure {
 #[must_use]
 pub fn explain_key_file(failure: Failure, file: &Path) -> Failure {
     match fs::metadata(file) {
-        Ok(found) if is_foreign(file, &found, Access::READ_OK) => failure.hint(owner_remedy(file, found.uid(), file)),
+        Ok(metadata) if is_denied_by_other_owner(file, &metadata, Access::READ_OK) => {
+            failure.hint(owner_remedy(file, metadata.uid(), file))
+        }
         _ => failure,
     }
 }
@@ -65,17 +68,17 @@ pub fn explain_key_file(failure: Failure, file: &Path) -> Failure {
 /// The remedy if this user cannot create a node's `folder`, or cannot use a part of it that has another owner.
 #[must_use]
 pub fn folder_remedy(folder: &Path) -> Option<String> {
-    let (path, found) = nearest_existing(folder)?;
+    let (path, metadata) = nearest_existing(folder)?;
     if folder.exists() {
-        let (file, owner) = find_foreign(&path, &found)?;
+        let (file, owner) = find_unusable(&path, &metadata)?;
         return Some(owner_remedy(&file, owner, &path));
     }
     let user = user_name(geteuid().as_raw());
-    if is_foreign(&path, &found, Access::EXEC_OK) {
-        let owner = user_name(found.uid());
+    if is_denied_by_other_owner(&path, &metadata, Access::EXEC_OK) {
+        let owner = user_name(metadata.uid());
         return Some(format!("the user {user} cannot enter {}, which belongs to {owner}", path.display()));
     }
-    if is_foreign(&path, &found, Access::WRITE_OK) {
+    if is_denied_by_other_owner(&path, &metadata, Access::WRITE_OK) {
         return Some(format!("create the folder as root: install -d -m 700 -o {user} {}", shell_word(folder)));
     }
     None
@@ -96,19 +99,19 @@ fn run_as(user: &str) -> String {
 }
 
 /// The first file at or below `path` that this user cannot use, and its owner. Follows no link below `path`.
-fn find_foreign(path: &Path, found: &Metadata) -> Option<(PathBuf, u32)> {
-    if is_foreign(path, found, Access::READ_OK | Access::WRITE_OK) {
-        return Some((path.to_owned(), found.uid()));
+fn find_unusable(path: &Path, metadata: &Metadata) -> Option<(PathBuf, u32)> {
+    if is_denied_by_other_owner(path, metadata, Access::READ_OK | Access::WRITE_OK) {
+        return Some((path.to_owned(), metadata.uid()));
     }
-    if !found.is_dir() {
+    if !metadata.is_dir() {
         return None;
     }
     let mut entries = fs::read_dir(path).ok()?.flatten().filter(|entry| entry.file_name() != "lost+found");
-    entries.find_map(|entry| find_foreign(&entry.path(), &entry.metadata().ok()?))
+    entries.find_map(|entry| find_unusable(&entry.path(), &entry.metadata().ok()?))
 }
 
-fn is_foreign(path: &Path, found: &Metadata, needed: Access) -> bool {
-    found.uid() != geteuid().as_raw() && access(path, needed) == Err(Errno::ACCESS)
+fn is_denied_by_other_owner(path: &Path, metadata: &Metadata, needed: Access) -> bool {
+    metadata.uid() != geteuid().as_raw() && access(path, needed) == Err(Errno::ACCESS)
 }
 
 fn nearest_existing(folder: &Path) -> Option<(PathBuf, Metadata)> {

@@ -261,6 +261,7 @@ fn write_secret(path: &Path, text: &str) -> Result<(), IdentityError> {
 pub fn write_secret_over(path: &Path, text: &str) -> Result<(), IdentityError> {
     let written = match fs::metadata(path) {
         Ok(old) if old.is_file() && rustix::process::getuid().is_root() && !is_in_shared_folder(path) => {
+            // A node may read root's file through its group, and must keep that access.
             let is_read_by_group = old.uid() == 0 && old.mode() & 0o077 == 0o040;
             crashsafe::replace_keeping_owner(path, if is_read_by_group { 0o640 } else { crashsafe::SECRET }, text)
         }

@@ -3,6 +3,9 @@
 //! [`parts`] measures, [`results`] is the JSON file, and [`tables`] and [`plots`] are pure functions of that file. The
 //! file is saved after every part, and a part that fails does not stop the others. The model of links needs root, so it
 //! is a run of its own, with the file and the blocks of [`links`].
+//!
+//! A part is one benchmark command. A block is a generated stretch of a Markdown page, between two HTML comments that
+//! are its markers. The model of links compares the stores over network links of limited rate.
 
 mod bars;
 mod links;

@@ -56,7 +56,7 @@ pub(crate) fn server(program: &str, package: &str) -> Result<(), ExecuteError> {
     }
 }
 
-/// Creates a peer's Python environment unless it is up to date.
+/// Creates a Python environment unless it is up to date. Each of `installs` is one call of pip.
 pub(crate) fn environment(dir: &Path, name: &str, installs: &[&[&str]]) -> Result<(), PrepareError> {
     let venv = dir.join(name);
     let ready = venv.join("ready");

@@ -131,6 +131,7 @@ impl Figures {
     /// One message per failed criterion.
     pub(crate) fn problems(&self) -> Vec<String> {
         let mut problems = Vec::new();
+        // Each of the two rounds is read twice: with both data nodes, and with one.
         let expected = 4 * u64::from(self.blocks);
         if self.lost > 0 || self.verified != expected {
             let first = self.first_problem.as_deref().unwrap_or("a put was not acknowledged");

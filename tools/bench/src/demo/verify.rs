@@ -58,7 +58,7 @@ async fn execute(client: Client, namespace: &str, args: &BlockArgs) -> Result<()
     let namespace = client.namespace(namespace).await?;
     let size = usize::try_from(args.size).map_err(Failure::error)?;
     let content = Content { seed: args.seed, size };
-    let mut found = VerifyReport::default();
+    let mut report = VerifyReport::default();
     let step = per_call(args.size);
     for round in &args.rounds {
         for first in (0..args.blocks).step_by(step as usize) {
@@ -66,31 +66,31 @@ async fn execute(client: Client, namespace: &str, args: &BlockArgs) -> Result<()
             let keys: Vec<Key> = blocks.iter().map(|block| content::key(*round, *block)).collect();
             let started = Instant::now();
             let results = namespace.get_many(&keys).await;
-            found.seconds += started.elapsed().as_secs_f64();
+            report.seconds += started.elapsed().as_secs_f64();
             for ((block, key), result) in blocks.into_iter().zip(&keys).zip(results) {
                 let problem = match result {
                     Ok(Some(value)) => {
-                        found.bytes += value.bytes.len() as u64;
+                        report.bytes += value.bytes.len() as u64;
                         if value.bytes == content.of(*round, block) {
-                            found.good += 1;
+                            report.good += 1;
                             continue;
                         }
-                        found.different += 1;
+                        report.different += 1;
                         "differs from the written value".to_owned()
                     }
                     Ok(None) => {
-                        found.missing += 1;
+                        report.missing += 1;
                         "not found".to_owned()
                     }
                     Err(error) => {
-                        found.failed += 1;
+                        report.failed += 1;
                         error.to_string()
                     }
                 };
-                found.first_problem.get_or_insert_with(|| format!("{key}: {problem}"));
+                report.first_problem.get_or_insert_with(|| format!("{key}: {problem}"));
             }
         }
     }
-    line(serde_json::to_string(&found).map_err(Failure::error)?)?;
+    line(serde_json::to_string(&report).map_err(Failure::error)?)?;
     client.close().await.map_err(Failure::error)
 }

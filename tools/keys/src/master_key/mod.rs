@@ -71,6 +71,6 @@ fn is_key(word: &str) -> bool {
 
 /// The name of a file or program for messages. A key that was given in its place, perhaps after a folder, is hidden.
 fn printable(name: &str) -> &str {
-    let mut ends = KEY_LENGTHS.into_iter().filter_map(|length| name.get(name.len().checked_sub(length)?..));
-    if ends.any(is_key) { "(its name looks like a key)" } else { name }
+    let mut suffixes = KEY_LENGTHS.into_iter().filter_map(|length| name.get(name.len().checked_sub(length)?..));
+    if suffixes.any(is_key) { "(its name looks like a key)" } else { name }
 }

@@ -28,20 +28,22 @@ pub(super) fn check_all(folder: &Path) -> Result<(), DistError> {
 
 /// The libraries, search paths and glibc versions in a report of `readelf` that a release must not need.
 fn unportable_needs(report: &str, is_for_cards: bool) -> Vec<String> {
+    // A version that is no number, such as `PRIVATE`, counts as too new.
     let numbers = |version: &str| version.split('.').map(|it| it.parse().unwrap_or(u32::MAX)).collect::<Vec<u32>>();
     let is_allowed = |library: &str| {
         let is_among = |names: &[&str]| names.iter().any(|it| library.starts_with(it));
         is_among(&ALWAYS_THERE) || (is_for_cards && is_among(&RDMA_CORE))
     };
     let need = |line: &str| {
-        let bracketed = line.split_once('[').and_then(|it| it.1.strip_suffix(']'));
+        let bracketed = line.split_once('[').and_then(|(_, rest)| rest.strip_suffix(']'));
         if line.contains("(NEEDED)") {
             return bracketed.filter(|it| !is_allowed(it)).map(str::to_owned);
         }
         if line.contains("(RPATH)") || line.contains("(RUNPATH)") {
             return bracketed.map(|it| format!("the search path {it}"));
         }
-        let version = line.split_once("Name: GLIBC_")?.1.split(' ').next()?;
+        let (_, rest) = line.split_once("Name: GLIBC_")?;
+        let version = rest.split(' ').next()?;
         if numbers(version) > numbers(GLIBC) { Some(format!("glibc {version}")) } else { None }
     };
     report.lines().filter_map(need).collect()

@@ -1,4 +1,6 @@
 //! The results of `tools/bench/links.py`, and the table and chart that show them.
+//!
+//! That script compares the stores over network links of limited rate.
 
 use super::{
     bars::{Bar, Chart, Group},
@@ -52,8 +54,11 @@ struct Measured {
 
 #[derive(Debug, Deserialize)]
 struct Figures {
+    /// The throughput, as a share of what the links allow.
     of_ideal: f64,
+    /// The share of the payload that was stored or found.
     done: f64,
+    /// The bytes on the clients' links per byte of payload.
     client_wire: f64,
     cpu_idle: f64,
 }
@@ -72,7 +77,8 @@ impl Links {
                     cell.insert_str(0, "† ");
                 }
             }
-            line(row.2, cells.into_iter().chain([wire.unwrap_or_else(|| MISSING.to_owned())]))
+            let (_, _, label) = *row;
+            line(label, cells.into_iter().chain([wire.unwrap_or_else(|| MISSING.to_owned())]))
         };
         let header = format!("{} | Quarry's bytes per payload byte", header());
         format!(

@@ -1,4 +1,7 @@
 //! The parts of a run, and the testbed that measures them. Each part is one process with a cluster of its own.
+//!
+//! A run is one call of `cargo xtask figures`. A part is one of its benchmark commands: `quarry bench` or a Python
+//! script.
 
 use super::{
     FiguresError,

@@ -1,5 +1,7 @@
 //! The JSON file of one run: its build, its machine, and the command and rows of each part. Later runs can
 //! replace some of its parts.
+//!
+//! A run is one call of `cargo xtask figures`, and a part is one of its benchmark commands.
 
 use super::FiguresError;
 use crate::page;

@@ -1,4 +1,7 @@
 //! The generated blocks of the pages. A figure that the results lack is a dash.
+//!
+//! `cargo xtask figures` writes these tables and lists into docs/performance.md and the README, each between two HTML
+//! comments with its name. A case, such as `object/upload`, names one result of a benchmark.
 
 use super::results::{Call, Results, Store};
 use crate::prepare::SCRIPTS;

@@ -174,6 +174,7 @@ pub(in crate::bench) struct Client {
 impl Client {
     fn next(&mut self) -> Put {
         self.count += 1;
+        // The caller's number and the hyphen take nine bytes.
         let width = self.key_bytes - 9;
         let key = format!("{:08x}-{:0width$x}", self.number, self.count);
         Put { key: key.into(), value: self.value.clone() }

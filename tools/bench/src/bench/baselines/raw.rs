@@ -48,17 +48,19 @@ impl Raw {
 
     /// Finds the queue depth with the highest throughput, using two trials each.
     pub(crate) fn best_depth(&mut self, direction: TransferDirection, bytes: usize) -> Result<usize, BenchError> {
-        let mut best = (0.0, 1);
+        let mut best_rate = 0.0;
+        let mut best_depth = 1;
         for _ in 0..2 {
             for depth in DEPTHS {
                 let run = tokio::task::block_in_place(|| self.workload(direction, bytes, depth).run(TRIAL_TIME))?;
                 let rate = run.gib_per_second();
-                if rate > best.0 {
-                    best = (rate, depth);
+                if rate > best_rate {
+                    best_rate = rate;
+                    best_depth = depth;
                 }
             }
         }
-        Ok(best.1)
+        Ok(best_depth)
     }
 
     /// The baseline's label in the report.

@@ -228,6 +228,7 @@ fn command(request: &mut Vec<u8>, words: &[&[u8]]) {
     }
 }
 
+/// Adds a string with its length, which Redis's protocol calls a bulk string.
 fn bulk(into: &mut Vec<u8>, bytes: &[u8]) {
     into.extend(format!("${}\r\n", bytes.len()).as_bytes());
     into.extend(bytes);

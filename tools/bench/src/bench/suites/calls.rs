@@ -124,6 +124,7 @@ impl Workload for Calls<'_> {
             round.add(bytes as f64, self.call(&prefix, numbers).await?);
         }
         self.cpu.end();
+        // The first round is the warm-up.
         if self.round == 1 {
             self.cpu.reset();
         }

@@ -1,4 +1,7 @@
 //! The time of a batch of gets when one of its two data nodes freezes in the middle of it.
+//!
+//! The benchmark stops a node with SIGSTOP at a random moment of a batch. The batch has "met" the freeze if a hedge won
+//! or a read failed. Only those batches count, since the others no longer needed the node.
 
 use crate::bench::{
     Session,

@@ -1,4 +1,7 @@
 //! Durable puts with default options, in turn with raw appends of the same bytes and with Redis.
+//!
+//! Each case gives one row. The rows that end in `best` compare puts of 1 MiB, with each side at the number of writers
+//! that suits it best.
 
 use super::{MIB, Shape, Store, disk::Appends, wait_until, writers::Writers};
 use crate::bench::{
@@ -63,7 +66,7 @@ pub(super) async fn run(session: &mut Session) -> Result<(), BenchError> {
         for case in cases {
             let (ours, raw) = against_disk(session, &store, case).await?;
             if case.is_contender() {
-                contest.0.push((case.writers, ours, raw));
+                contest.0.push(Comparison { writers: case.writers, ours, theirs: raw });
             }
         }
         if best {
@@ -103,7 +106,7 @@ async fn against_redis(session: &Session, store: &Store, writers: &[usize]) -> R
         };
         let mut sets = redis.concurrent_sets(&puts.writers.source, count, puts.writers.values_max)?;
         let (ours, theirs) = alternate(session.timing, &mut puts, &mut sets).await?;
-        contest.0.push((count, ours, theirs));
+        contest.0.push(Comparison { writers: count, ours, theirs });
         label = format!("Redis {} appendfsync always", redis.version());
     }
     Ok(contest.row(REDIS, &label)?.aiming(Aim::RatioAtLeast(1.5)))
@@ -111,16 +114,22 @@ async fn against_redis(session: &Session, store: &Store, writers: &[usize]) -> R
 
 /// For each number of writers, the results of Quarry and of its reference.
 #[derive(Default)]
-struct Contest(Vec<(usize, Measured, Measured)>);
+struct Contest(Vec<Comparison>);
+
+struct Comparison {
+    writers: usize,
+    ours: Measured,
+    theirs: Measured,
+}
 
 impl Contest {
     /// Compares the two sides, each at its best number of writers.
     fn row(&self, case: &str, reference: &str) -> Result<Row, BenchError> {
-        let ours = self.0.iter().max_by(|one, other| one.1.rate().total_cmp(&other.1.rate()));
-        let theirs = self.0.iter().max_by(|one, other| one.2.rate().total_cmp(&other.2.rate()));
-        let ((our_writers, ours, _), (writers, _, theirs)) = ours.zip(theirs).expect("a contest has results");
-        let reference = format!("{reference}, writers: {writers} (Quarry: {our_writers})");
-        Row::compared(case, Unit::GibPerSecond, ours, reference, theirs)
+        let ours = self.0.iter().max_by(|one, other| one.ours.rate().total_cmp(&other.ours.rate()));
+        let theirs = self.0.iter().max_by(|one, other| one.theirs.rate().total_cmp(&other.theirs.rate()));
+        let (our_best, their_best) = ours.zip(theirs).expect("a contest has results");
+        let reference = format!("{reference}, writers: {} (Quarry: {})", their_best.writers, our_best.writers);
+        Row::compared(case, Unit::GibPerSecond, &our_best.ours, reference, &their_best.theirs)
     }
 }
 

@@ -15,6 +15,7 @@ use tokio::time::Instant;
 /// A call has 1/N of the cache's values, and at most [`BATCH_MAX`].
 const BATCH_DIVISOR: usize = 64;
 const BATCH_MAX: usize = 128;
+/// The first 1/N of the cache's values are hot: they are the ones that are read.
 const HOT_DIVISOR: usize = 8;
 const PUTS_PER_GET: usize = 4;
 /// The cache counts as empty up to this share, in percent.

@@ -1,4 +1,6 @@
 //! Loads that store at a set rate: traces against an ideal LRU cache, and values that are read right after their put.
+//!
+//! A load here is a workload. Its rate is given as a turnover: the time in which it stores as much as the cache holds.
 
 use super::{
     cache::{Cache, Shape, Tally, percent, slowest_row},
@@ -39,6 +41,7 @@ struct Paced {
 struct Phase {
     tally: Tally,
     gib_per_second: f64,
+    /// The mean share of the memory that held values, in percent.
     held: f64,
 }
 

@@ -71,8 +71,9 @@ pub(super) struct Lru {
     capacity: usize,
     held: usize,
     clock: u64,
+    /// The time of the last use of each value.
     used: HashMap<usize, u64>,
-    /// Values and their sizes.
+    /// Each value and its size, by the time of its last use.
     by_use: BTreeMap<u64, (usize, usize)>,
 }
 

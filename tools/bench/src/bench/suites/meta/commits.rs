@@ -23,7 +23,7 @@ pub(super) struct Commits {
     pool: CallerPool<Writer>,
     /// Entries per commit.
     batch: usize,
-    /// Commits per second in the last round.
+    /// Commits per second in the last round, from which the next one estimates how many to prepare.
     per_second: f64,
     /// The resource usage by role and the commit count of each round.
     round_usage: Vec<(BTreeMap<&'static str, Usage>, usize)>,

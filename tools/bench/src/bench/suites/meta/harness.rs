@@ -193,7 +193,7 @@ async fn channel(trust: &Trust, expect: Expect, address: &str) -> Result<Channel
     endpoint.connect_with_connector(trust.connector(expect)).await.map_err(connect_error)
 }
 
-/// A tag whose keys belong to `shard`.
+/// Finds a routing tag, a key prefix in braces, whose keys all belong to `shard`.
 fn tag_of(namespace: NamespaceId, shard: u32, shards: u32) -> String {
     let tags = (0..=u16::MAX).map(|number| format!("{{{number:04x}}}"));
     let belongs = |tag: &String| {
@@ -228,7 +228,9 @@ pub(in crate::bench) struct Writer {
     tag: String,
     key_bytes: usize,
     namespace: NamespaceId,
+    /// The position in the directory's feed that the shard must have reached.
     seen: Option<v1::Ordinal>,
+    /// The shard's last reported log time. Request IDs carry it, and the shard refuses those below its floor as stale.
     applied_ms: u64,
     /// The number of keys generated so far.
     count: u64,

@@ -84,6 +84,7 @@ impl<'a> PlainClient<'a> {
             origin.stage(&upload, Part { number, crc, body: stream::iter([Ok(bytes)]).boxed() })
         });
         let receipts: Vec<String> = stream::iter(stages).buffered(self.at_once).try_collect().await?;
+        // The request lease is measured on the origin's clock, which a HEAD reports.
         let now = origin.head(&upload.key).await?.at;
         done(origin.commit(&upload, &receipts, OriginTime(now.0 + REQUEST_TTL_MS)).await, &upload.key)
     }
