@@ -1,4 +1,8 @@
-//! Python's buffer protocol in both directions.
+//! Python's buffer protocol in both directions: `Exported` lets Rust use the bytes of a Python object, and the function
+//! `export` lets Python use the bytes at an address. Neither copies them.
+//!
+//! An *export* is the protocol's loan of an object's memory. While it lasts, the object neither frees nor moves that
+//! memory.
 //!
 //! As with `socket.recv_into`, the Python caller must not touch a buffer until the call that uses it has ended.
 
@@ -53,7 +57,8 @@ impl Exported {
     /// A new `bytes` object of zeros, and its memory as a target. The kernel supplies the pages of a large one on first
     /// use, which happens without the GIL.
     pub(crate) fn new_bytes(py: Python<'_>, length: usize) -> PyResult<(Bound<'_, PyAny>, Self)> {
-        // CPython shares only the empty result of this call.
+        // `bytes` are immutable, so Rust may fill only an object that no one else has. `bytes(length)` creates a new
+        // one, except for length 0: CPython shares that object, but it has no byte to overwrite.
         let bytes = py.get_type::<PyBytes>().call1((length,))?;
         let target = Self { is_writable: true, ..Self::readable(&bytes)? };
         Ok((bytes, target))

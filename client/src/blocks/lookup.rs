@@ -1,6 +1,7 @@
 //! Runs lookups within their budget, and keeps their hits locked.
 //!
-//! A miss writes no log entry. A hit writes one per shard, or with `lease_hits` none unless it waits for its load.
+//! A miss writes no log entry, whereas pinning the hits writes one per shard. With the option `lease_hits`, the leaders
+//! may lease the hits instead, and a hit is then pinned only if it has to wait for its block load.
 //!
 //! The block client calls [`Finder`] for each lookup, and `load.rs` for blocks that are not locked. `search.rs` makes
 //! the calls.

@@ -1,7 +1,12 @@
 //! The calls of one lookup: from head keys to complete blocks. A block that needs a silent node counts as missing.
 //!
-//! The first call finds whole blocks and manifests. A manifest is derived from its descriptor if possible, and else read.
-//! A second call finds the parts, unless the leader of a single shard has already leased them in the first.
+//! The first call finds whole blocks and manifests, and a second call finds the parts. In a cluster with only one
+//! shard, the leader also knows all parts. If it leases the hits, it adds the parts to its first reply, which saves the
+//! second call.
+//!
+//! A manifest consists of an ID and the number of parts, and can usually be *derived* instead of read. The ID is the
+//! group's tag, if any, and a hash of the head's key and version. The number of parts is the one that gives the
+//! manifest the CRC in the head's descriptor.
 //!
 //! `lookup.rs` runs a [`Search`], and locks the hits that it finds.
 
@@ -20,10 +25,13 @@ use quarry_wire::manifest::{MANIFEST_BYTES, Manifest};
 use std::sync::Arc;
 
 pub(super) struct Search<'a> {
+    /// Asks the shards' leaders for values, and has them pinned or leased.
     pub(super) index: &'a Index,
+    /// Knows which data nodes reads skip, and reports a manifest that cannot be read.
     pub(super) guard: &'a Guard,
     pub(super) heads: &'a [Key],
     pub(super) group: Option<Group>,
+    /// Whether the leaders may lease the hits instead of pinning them.
     pub(super) leases_hits: bool,
     /// The result, with one entry per head. Those beyond the limits of pins are cut off.
     pub(super) hits: &'a mut Vec<Option<Arc<Hit>>>,
@@ -129,8 +137,12 @@ impl Search<'_> {
         Ok(())
     }
 
-    /// Enters a hit if `kept` has a reachable copy of each part. Even a block without a manifest can fail this: if it
-    /// has just replaced a manifest, the call has not pinned it.
+    /// Enters a hit if each part has a reachable copy in `kept`, which holds the values that one call has pinned or
+    /// leased as hits. Their pins are renewed until `kept` is dropped.
+    ///
+    /// Even a block without a manifest can be absent from `kept`. The leader first chooses the heads to pin, which
+    /// excludes manifests, and describes the other heads later. If a writer replaces a manifest with a whole block in
+    /// between, the reply has that block without a pin, and it counts as a miss.
     fn enter(&mut self, candidate: Candidate, parts: Vec<Key>, kept: &Arc<Kept>) {
         if parts.iter().all(|part| kept.is_reachable(part)) {
             self.hits[candidate.position] = Some(Hit::new(candidate.manifest, parts, kept));

@@ -25,8 +25,11 @@ impl LockBudget<'_> {
         self.idle() + self.region_bytes.iter().sum::<u64>() + self.rails * lanes as u64 * self.endpoint_bytes
     }
 
-    /// How many of `wanted` lanes fit into `limit`. If the peak does not fit, each lane counts as its endpoint and one
-    /// slab of the largest size.
+    /// How many of `wanted` lanes fit into `limit`.
+    ///
+    /// The peak assumes that all memory is armed at once, so it would refuse any limit below twice the regions' size,
+    /// however few the lanes. If the peak does not fit, each lane therefore counts only as its endpoint and one slab of
+    /// the largest size. That is an estimate, and no upper bound.
     ///
     /// # Errors
     /// [`FabricError::LockLimit`] with the peak, if not even one fits.

@@ -1,4 +1,5 @@
-//! The disk tier's write limit. `writes` asks it how much a namespace may write. It uses no I/O and no clock.
+//! The disk tier's write limit. Before `writes.rs` appends frames to the ring, it asks here how much their namespace
+//! may write. This file uses no I/O and no clock.
 //!
 //! The budget is a token bucket of bytes. Drives are rated by their writes per day, so unused bytes are saved, up to a
 //! cap (see `Budget::new`).

@@ -26,7 +26,8 @@ pub(super) struct Owner {
 pub(super) struct Shape {
     pub(super) segment_bytes: u64,
     pub(super) segments: u64,
-    /// The ID of the data key. `None` if the ring is not encrypted.
+    /// The ID of the data key that encrypts the frames; the label never holds the key itself. `None` if the ring is not
+    /// encrypted.
     pub(super) key: Option<u32>,
 }
 
@@ -36,7 +37,9 @@ pub(super) struct Label {
     /// The disk ID: a random number, never 0, by which the shards tell this ring from earlier ones.
     pub(super) id: u64,
     pub(super) shape: Shape,
-    /// No segment from this number on has been written.
+    /// No segment from this number on has been written. The numbers only rise, although the files are reused: segment n
+    /// lies in file n modulo `segments`. A restarted node continues here, so it never reuses a ring position that a
+    /// shard may still have in a disk entry.
     pub(super) next_segment: u64,
 }
 

@@ -1,4 +1,6 @@
-//! The ring as the simulator drives it. Requires the `sim` feature.
+//! Exposes the disk tier's ring to the simulator, which runs it on a simulated disk. Requires the `sim` feature.
+//!
+//! A *record* is a frame as the ring stores it, which is encrypted if the ring has a data key.
 
 use super::{
     label::Owner,
@@ -26,7 +28,7 @@ impl SimRing {
         ring.map(Self).map_err(io::Error::other)
     }
 
-    /// The ID of the disk. No seed determines it.
+    /// The disk ID. It is not drawn from the simulation's seed, so it differs when a simulation is replayed.
     #[must_use]
     pub const fn id(&self) -> u64 {
         self.0.id
@@ -46,7 +48,10 @@ impl SimRing {
         self.0.check_folder()
     }
 
-    /// Writes frames, which `fill` copies by their index. Returns the position of each intact one.
+    /// Appends one frame for each of `headers`. `fill(index, buffer)` copies that frame into the buffer, and returns
+    /// whether it could.
+    ///
+    /// Returns each frame's ring position, or `None` if it is too large, was not copied, or does not match its header.
     ///
     /// # Errors
     /// If the disk fails.
@@ -65,6 +70,7 @@ impl SimRing {
     pub fn read(&self, wanted: &[(u64, FrameHeader)]) -> io::Result<Vec<Option<Bytes>>> {
         let wanted: Vec<Wanted> =
             wanted.iter().map(|(position, header)| Wanted { position: *position, header: header.clone() }).collect();
+        // A run is a range of `wanted` whose records lie so close together that one read of the disk covers them.
         let runs = self.0.runs(&wanted).into_iter().map(|run| self.0.read(&wanted[run]));
         Ok(runs.collect::<io::Result<Vec<_>>>()?.concat())
     }

@@ -1,5 +1,5 @@
-//! Appends frames to the disk tier's ring, as far as the write limit allows. Spills (`calls`) and copies from another
-//! node's disk (`moves`) both end here. A failed write leaves the ring open for reads.
+//! Appends frames to the disk tier's ring, as far as the write limit allows. Spills (`calls.rs`) and copies from
+//! another node's disk (`moves.rs`) both end here. A failed write leaves the ring open for reads.
 
 use super::{DiskTier, disk_tier::wall_seconds, metrics};
 use crate::{calls::refusals, copies::own_slab::frame_bytes};

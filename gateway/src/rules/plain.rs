@@ -1,7 +1,12 @@
 //! Brings the several ways to spell a request into one form.
 //!
-//! S3 allows the bucket in the host name or the path, and options in headers or the query. `front` verifies the
-//! signature on the request as it was sent, and lets the S3 library `s3s` parse this *plain* form.
+//! S3 allows the bucket in the host name or the path, and options in headers or the query. The *plain* form has the
+//! bucket in the path and the options in headers. A request passes three stages:
+//!
+//! 1. The module `front` verifies the signature on the request as it was sent.
+//! 2. The S3 library `s3s` parses a part of the plain form, and calls the matching operation.
+//! 3. The operation, such as the gateway's `GetObject`, reads its remaining options from the whole plain form.
+//!
 
 use super::{
     digests::{Algorithm, encode},
@@ -23,7 +28,8 @@ const SIGNATURE: [&str; 7] = [
     "X-Amz-Signature",
     "X-Amz-SignedHeaders",
 ];
-/// The headers that `s3s` parses for the operations. They read all others themselves.
+/// The headers whose values the operations take from the input that `s3s` has parsed. The operations read all other
+/// headers from `Plain`, so `s3s` does not get those.
 const PARSED: [&str; 7] = [
     "content-length",
     "x-amz-copy-source",
@@ -55,7 +61,8 @@ impl Plain {
         // Presigners move headers into the query, all of which is signed.
         for (name, value) in query.pairs().filter(|(name, value)| is_header(name) && !is_filler(&query, name, value)) {
             let unfit = || invalid(format!("the parameter {name:?} is no valid header, or differs from that header"));
-            // `s3s` verifies the payload only by the real header.
+            // A parameter must not become the header with the body's SHA-256. The body is verified only against the
+            // header that was sent, so a hash from the query would go unchecked.
             let header = HeaderName::try_from(name).ok().filter(|it| it != CONTENT_SHA256).ok_or_else(unfit)?;
             let value = HeaderValue::from_str(value.trim()).map_err(|_| unfit())?;
             if headers.try_insert(header, value.clone()).map_err(|_| unfit())?.is_some_and(|sent| sent != value) {
@@ -77,7 +84,8 @@ impl Plain {
         Some((bucket.to_owned(), key.to_owned()))
     }
 
-    /// The part of the request that `s3s` gets to see.
+    /// The part of the request that `s3s` gets to see. It lacks the parameters `response-*`, which override headers of
+    /// the reply, because the gateway applies those itself.
     pub(crate) fn for_parser(&self) -> S3Result<(Uri, HeaderMap)> {
         let mut query = form_urlencoded::Serializer::new(String::new());
         let query = query.extend_pairs(self.query.pairs().filter(|(name, _)| !name.starts_with("response-"))).finish();

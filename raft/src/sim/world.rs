@@ -22,11 +22,15 @@ struct World {
     has_loud_leaders: bool,
 }
 
-/// Injects a bug into the groups that start from now on: a leader without a majority keeps sending.
+/// Injects a deliberate bug into the groups that start from now on, to test that the simulator detects it.
+///
+/// A leader without a majority normally falls silent for a while. A *loud* one keeps sending, so the followers that
+/// still hear it refuse their votes to a connected majority (*A majority serves*).
 pub fn inject_loud_leaders() {
     WORLD.with_borrow_mut(|world| world.iter_mut().for_each(|world| world.has_loud_leaders = true));
 }
 
+/// Turns off the silence of a leader without a majority, if `inject_loud_leaders` was called in this world.
 pub(crate) fn with_injected_bug(mut settings: openraft::Config) -> openraft::Config {
     if WORLD.with_borrow(|world| world.as_ref().is_some_and(|world| world.has_loud_leaders)) {
         settings.quorum_loss_probe_interval = None;

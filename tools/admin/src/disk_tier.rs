@@ -40,6 +40,8 @@ fn state(disk: &DiskStatus) -> &'static str {
     match disk.state() {
         State::Opening => "opening",
         State::Working => "working",
+        // `Full` covers two cases. With a `write_problem`, the last write has failed, but the disk is still read.
+        // Without one, the tier works, but its file system has less room than the configured size.
         State::Full if !disk.write_problem.is_empty() => "read-only",
         State::Full => "full",
         State::Slow => "slow",

@@ -1,4 +1,6 @@
-//! Finds the `quarry` binary and checks that it has the caller's build id.
+//! Finds the `quarry` binary that runs the nodes of a local cluster, and checks that it has the caller's build id.
+//!
+//! The *build id* is a hash of the sources. The check keeps a test from running nodes that were built from other code.
 
 use crate::error::LocalError;
 use quarry_build_id::BUILD_ID;
@@ -14,6 +16,7 @@ use std::{
 pub fn built_binary() -> Result<PathBuf, LocalError> {
     let own =
         std::env::current_exe().map_err(|source| LocalError::Io { path: PathBuf::from("/proc/self/exe"), source })?;
+    // A tool lies in the profile folder, such as `target/debug`, and a test one level below, in `deps`.
     let folders = own.ancestors().skip(1).take(2);
     let found = folders.map(|folder| folder.join("quarry")).find(|path| path.is_file());
     let found = found

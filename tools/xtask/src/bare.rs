@@ -67,15 +67,18 @@ pub(crate) fn run(repository: &Path, args: &BareArgs) -> Result<String, BareErro
     }
     execute("git clone", Command::new("git").args(["clone", "--quiet", "--no-hardlinks"]).arg(repository).arg(&clone))?;
     let cargo = home("CARGO_HOME", ".cargo")?;
-    // The mounts disappear with the namespace when the shell exits.
+    // `bare.sh` mounts the host's toolchain in the Debian root, enters that root, and runs the command as an ordinary
+    // user. `unshare` gives it Linux namespaces of its own, so that its mounts and processes end with it.
     let mut shell = Command::new("unshare");
     shell.args(["--mount", "--pid", "--fork", "--kill-child", "--propagation", "private"]);
+    // The word "bare" becomes the script's `$0`. Its three arguments follow.
     shell.args(["bash", "-c", include_str!("bare.sh"), "bare"]);
     shell.current_dir(repository).arg(std::path::absolute(&root).map_err(io(&root))?).arg(cargo).arg(&args.run);
     execute("the run in the bare root (it needs to be root)", &mut shell)?;
     Ok(format!("passed for an ordinary user in a clean clone on a minimal Debian 12: {}", args.run))
 }
 
+/// The folder in the environment variable `name`, or else the folder `below` in `$HOME`.
 fn home(name: &'static str, below: &str) -> Result<PathBuf, BareError> {
     if let Some(path) = std::env::var_os(name) {
         return Ok(path.into());

@@ -2,7 +2,11 @@
 //!
 //! Both are in one file so that a rename replaces them atomically. New connections check the file for changes, at most
 //! once per second; open connections are unaffected. If the new file is unusable, the error is logged and the old
-//! credentials stay in use. A reload repeats the startup checks, so a node accepts only its own identity.
+//! credentials stay in use.
+//!
+//! Every load checks that the file is private, that the key matches the certificate, and that the certificate is valid
+//! now under this cluster's root key. A reload also requires that a node keep its identity, and a client its
+//! namespaces.
 
 use crate::{
     anchor::{ClientVerifier, ServerVerifier, provider, roots},
@@ -223,7 +227,8 @@ impl Credentials {
         self.state.lock().reload_error.clone()
     }
 
-    /// Verifies the certificate as of now plus `ahead`, and returns the error if that fails.
+    /// Returns why this process's certificate will be invalid once `ahead` has passed, normally because it expires.
+    /// Returns `None` if it will be valid then.
     pub(crate) fn ends_within(&self, ahead: Duration) -> Option<String> {
         let at = UnixTime::since_unix_epoch(Duration::from_secs(UnixTime::now().as_secs()) + ahead);
         verify(&self.current().certificate, self.cluster, self.root, at).err().map(|error| error.to_string())

@@ -27,7 +27,10 @@ const PROBE_LIMIT: Duration = Duration::from_millis(750);
 /// The pauses between the probes of a failed rail.
 const PAUSES: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(4));
 
-/// After how long a transfer counts as stalled. A client that skips silent nodes judges a rail before it would a node.
+/// After how long a transfer counts as stalled.
+///
+/// Only a client that skips silent nodes has `limits`, and `limits.limit` is its silence limit. A stall gets at most a
+/// quarter of that and a probe half, so that the client can leave a bad rail before it would skip the whole node.
 pub(crate) fn stall(session: &Session) -> Duration {
     session.control.paths.limits().map_or(STALL, |limits| STALL.min(limits.limit / 4))
 }
@@ -67,9 +70,10 @@ async fn probe_until_working(session: &Session, endpoints: &Endpoints, node: Nod
             record_probe(&mut table, node, rail, outcome, is_live);
             if !table.failed.contains(&rail) {
                 if table.lagging.contains(&rail) {
-                    // The suspicion arose during this probe.
+                    // A transfer found the rail lagging during this probe, so another probe must compare its speed.
                     continue;
                 }
+                // `probed` lists the rails for which this loop runs. From now on, a suspicion starts a new job.
                 table.probed.remove(&rail);
                 break;
             }
@@ -103,9 +107,12 @@ fn record_probe(table: &mut RailTable, node: NodeId, rail: u32, outcome: Option<
             if is_new_failure {
                 let ip = table.rails.get(rail as usize).map(|it| &it.ip);
                 let local = table.route(rail).map(|it| it.local);
+                // A rail is wanted unless a working one has a better rank. Only the loss of a wanted rail affects
+                // transfers.
                 if table.is_wanted(rail) {
                     tracing::warn!(%node, rail, ip, ?local, why, "a rail has failed, using the others until a probe passes");
                 }
+                // A new failure skips the check below, so it stands at least until the next probe.
                 return;
             }
         }

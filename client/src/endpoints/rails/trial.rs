@@ -19,7 +19,8 @@ use tokio::time::{Instant, sleep_until};
 
 /// A rail that takes this many times as long as another is better left unused.
 pub(crate) const SLOWER_MAX: u32 = 8;
-/// A transfer or a comparison that ends within this time shows no slow rail, but at most a busy host.
+/// A transfer or a lenient comparison that ends within this time shows no slow rail, but at most a busy host. A strict
+/// comparison halves this minimum too.
 pub(crate) const LAG_MIN: Duration = Duration::from_millis(100);
 /// How much a comparison reads and writes on each rail.
 const COMPARED_BYTES: u64 = REGION_BYTES_MIN;
@@ -74,6 +75,7 @@ impl RailProber<'_> {
         };
         let [read, write] = connection.reach(Instant::now() + self.limit).await;
         let has_moved = |it| self.endpoints.last_completion(self.node, rail, it).is_some_and(|at| at > began);
+        // Unlike in this function's result, `None` in `failure` means that the rail has passed.
         let failure = proven_failure(read, write, has_moved);
         let failure = match failure {
             None if comparison != Comparison::None => self.compare(&connection, comparison).await,
@@ -97,6 +99,7 @@ impl RailProber<'_> {
     fn targets(&self, rail: u32) -> Option<Targets> {
         let record = self.session.control.view().read().first_record(self.node).cloned()?;
         self.endpoints.rails.with(self.node, |table| {
+            // This only checks that the node has listed a current read key on this rail. The key is fetched below.
             table.reader(rail, &record)?;
             let write = table.rails[rail as usize].probe_target.clone();
             Some(Targets { read: NodeRails::key(table, rail, &record)?, write })
@@ -112,13 +115,16 @@ impl RailProber<'_> {
         Ok(Connection { reader: open()?, writer: open()?, targets })
     }
 
-    /// Times `own` and a working rail of the same rank side by side. Returns why `own` is too slow, if it is. It passes
-    /// if there is no such rail, or if that one fails its own transfers.
+    /// Times `own` and a working rail of the same rank side by side. Returns why `own` is too slow, if it is.
+    ///
+    /// `None` lets `own` pass. Either its transfers ended within the allowed time, or no comparison was possible,
+    /// because there is no other such rail or that one failed its own transfers.
     async fn compare(&self, own: &Connection, comparison: Comparison) -> Option<String> {
         let rail = own.targets.read.rail;
         let other = self.endpoints.rails.with(self.node, |table| {
             let rank = |rail| table.route(rail).map(|route| route.rank);
             let mut working = table.working().rails.into_iter();
+            // The rails in `probed` are suspects that the monitor is still probing, so they are no reference.
             working.find(|other| *other != rail && rank(*other) == rank(rail) && !table.probed.contains(other))
         })?;
         let reference = self.connect(self.targets(other)?).ok()?;
@@ -137,6 +143,7 @@ impl RailProber<'_> {
         };
         tokio::select! {
             biased;
+            // The result is ignored: an error or a timeout before the allowed time is over also passes.
             _ = own.exchange(began + COMPARISON_LIMIT) => None,
             why = allowance => why,
         }

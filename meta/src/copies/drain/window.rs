@@ -1,4 +1,4 @@
-//! Limits the bytes that a drain has in flight.
+//! Limits the bytes that a drain has in flight. That limit is its *window*, which is unrelated to a client's windows.
 //!
 //! The leader knows neither the speed of the links nor the number of shards that share them. The window therefore grows
 //! while jobs are quick and shrinks when they queue, which keeps the links busy and the jobs far from their timeout.

@@ -1,10 +1,14 @@
 //! State version 10: the pins of lookups, which name slots instead of keys.
 //!
-//! The leader finds the slots, and neighbouring keys form one *run*. A slot holds one version for good, so apply only
-//! checks that it is still current; the leader plans the others again (`tests/models/src/lookup.rs`).
+//! The leader finds the slot of each key before it proposes a command. Values that were stored together tend to lie in
+//! adjacent slots of one slab. Such a *run* takes only a few bytes of the log, however many keys it covers.
 //!
-//! These commands have no request ID. A duplicate makes a pin that no client knows, and it expires, because a renewal
-//! lists its pins (*Nothing leaks*).
+//! A value may be replaced, moved or deleted before the command is applied. A slot never gets a second version, so the
+//! state machine only checks that each slot still holds a current value, and skips it otherwise. The leader then looks
+//! up the keys of the skipped slots again, and proposes another command. `tests/models/src/lookup.rs` models this.
+//!
+//! These commands have no request ID, so a duplicate makes a second pin that no client knows. That pin expires, because
+//! a client renews only the pins that it names (*Nothing leaks*).
 //!
 //! A pin keeps its whole slab from eviction. Lookups therefore get only a share of the memory, and the leading runs
 //! that fit are pinned.
@@ -122,6 +126,7 @@ impl Shard {
         if !self.has_room_for_pin(owner) {
             return 0;
         }
+        // The even share is the size of all live regions divided by the number of shards.
         let share = self.memory.even_share(self.settings.shards) / 100 * LOOKUP_MEMORY_PERCENT;
         let mut bytes_left = share.saturating_sub(self.pins.totals.slab_bytes);
         // Lookups get half of the pinned slots. The rest is for pins by key (`pins.rs`), which cannot take only a

@@ -1,4 +1,13 @@
 //! Derives the cluster's health and a list of problems from the meta nodes' status replies.
+//!
+//! - `checkup.rs` runs the full check, which also connects to each data node.
+//! - `judge.rs` is its first step, and judges the status replies without I/O.
+//! - `disks.rs` describes the problems of disk tiers, and `paths.rs` those of paths and rails.
+//! - `objects.rs` fetches and interprets the counts of objects.
+//! - `outsiders.rs` diagnoses meta nodes that reply but take no part in the cluster.
+//!
+//! A data node is *late* if it still counts as alive, but has been silent for long enough to report. The directory
+//! declares it dead only after the whole *liveness timeout*, `node_silence_ms`.
 
 pub(super) mod checkup;
 mod disks;

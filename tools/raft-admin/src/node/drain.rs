@@ -5,6 +5,15 @@
 //!
 //! A shard is *blocked* if its leader reports a reason why it cannot move values. The wait fails once all unfinished
 //! shards have been blocked for some time.
+//!
+//! These fields of a leader's reply decide the wait:
+//!
+//! - `draining`: the shard knows that the node is draining. A shard that does not counts as blocked.
+//! - `values`: the number of values with a copy on the node.
+//! - `last`: how many of those have no copy on a serving node that responds.
+//! - `settled`: the leader's latest pass over the node found nothing that it could do.
+//! - `transient`: the shard is blocked by a data node that is silent or fails its moves, and that may recover.
+//!
 
 use crate::{cluster_status::ClusterStatus, report::print_if_new};
 use quarry_admin::CallError;
@@ -21,7 +30,8 @@ use tokio::time::{Instant, sleep};
 const POLL: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(1));
 /// How long a drain may stay blocked without progress.
 const BLOCKED_MAX: Duration = Duration::from_secs(5);
-/// How long a failing node may block a drain. That node can restart or be declared dead within this time.
+/// How long a failing data node, such as the target of a move, may block a drain. That node can restart or be declared
+/// dead within this time.
 const FAILING_MAX: Duration = Duration::from_secs(45);
 
 /// When the wait ends.
@@ -216,8 +226,8 @@ impl DrainTracker {
         if at >= since + timeout { Verdict::Blocked } else { Verdict::Wait }
     }
 
-    /// Returns the shards that have not reached `until`. A shard is `settled` if its leader has found nothing more that
-    /// it can move, and `transient` if a failing node is the cause. `last` counts the last copies on the node.
+    /// Returns the shards that have not reached `until`. A settled shard may finish with values left on the node: for
+    /// `Unused` if all have a copy elsewhere, and for `Moved` unless their obstacle is transient.
     fn unfinished(&self) -> impl Iterator<Item = &Progress> {
         self.shards.iter().filter(|it| {
             let is_finished = match self.until {

@@ -27,6 +27,7 @@ pub(crate) enum OrphanCommand {
     },
 }
 
+// The filters that all three subcommands share. Without any, `list` shows every orphan.
 #[derive(Args, Debug)]
 pub(crate) struct Selection {
     /// Select only this key.
@@ -44,6 +45,7 @@ pub(crate) struct Selection {
     pub(super) target: ClusterArgs,
 }
 
+// The selection for `adopt` and `discard`. They change data, so they require either a key or an explicit `--all`.
 #[derive(Args, Debug)]
 pub(crate) struct Choice {
     #[command(flatten)]

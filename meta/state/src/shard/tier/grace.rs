@@ -1,7 +1,11 @@
 //! Decides which victims of eviction get a moment to be written to disk first. No I/O.
 //!
-//! Eviction prefers slabs without a lease. When nearly all other memory was just read, those are the slabs that were just
-//! stored, so it reaches them long before their regular write. They then become due at once, and stay for up to [`GRACE`].
+//! A slab is *due* once the leader may spill it. Normally a new slab first waits for up to `DELAY`, so that values
+//! which are soon deleted wear no drive (`backlog.rs`).
+//!
+//! Eviction prefers slabs without a lease. When nearly all other memory was just read, it therefore chooses the newest
+//! slabs, which are not on disk yet. That starts a *hurry*, in which new slabs are due at once. Eviction spares such a
+//! victim for up to `GRACE`, so that its spill can finish.
 
 use super::{SpillTargets, Writing, backlog::DELAY};
 use crate::shard::Shard;
@@ -40,7 +44,8 @@ impl WriteGrace {
         self.hurry.is_some_and(|hurry| now < hurry.until)
     }
 
-    /// Records that eviction has chosen the slab `id`. Returns whether the slab must stay for now.
+    /// Returns whether eviction must spare its victim `id` for now. If that slab still awaits its spill and is not
+    /// overdue, this call also starts or extends the hurry.
     pub fn postpone_eviction(&mut self, state: &Shard, id: Ordinal, now: LogTime) -> bool {
         if self.disks.is_empty() {
             return false;
@@ -48,6 +53,8 @@ impl WriteGrace {
         let Some(filled_at) = state.slabs.get(&id).map(|slab| slab.filled_at()) else { return false };
         // A slab whose regular write was due a whole grace ago gets no further time.
         let is_overdue = now >= filled_at.after(DELAY + GRACE);
+        // `unspilled` is `None` if the slab needs no first write, or if none of `disks` would take it. Waiting would
+        // then save no value.
         if is_overdue || state.unspilled(id, &self.disks, Writing::First).is_none() {
             return false;
         }
