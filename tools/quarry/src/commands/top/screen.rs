@@ -34,7 +34,7 @@ const LOAD: &[Column<Value>] = &[
 
 const GROUPS: &[Column<Value>] = &[
     ("\nmeta node", name),
-    ("leads\ngroups", led_groups),
+    ("leads\ngroup IDs", led_groups),
     ("highest\nterm", highest_term),
     ("\nproposals/s", |row| count(&row["proposals_per_second"])),
     ("granted\nslots", |row| count(&row["granted_slots"])),
