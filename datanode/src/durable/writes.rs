@@ -57,7 +57,13 @@ impl PageWriter {
     pub(crate) async fn journal(&self, slab: DurableSlab, pages: &[Page]) -> Vec<bool> {
         let ledger = slab.ledger.clone();
         // The ledger lets only one call journal each slot. A repeated or concurrent call waits for that one's result.
-        let chunks = split(pages.iter().filter(|page| ledger.begin(page.name.slot)).cloned());
+        let mut begun = Vec::new();
+        for page in pages {
+            if ledger.begin(page.name.slot) {
+                begun.push(page.clone());
+            }
+        }
+        let chunks = split(begun.into_iter());
         if !chunks.is_empty() {
             tokio::spawn(self.clone().write_chunks(Arc::new(slab), chunks));
         }
