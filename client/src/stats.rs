@@ -48,9 +48,9 @@ pub struct PutTime {
     pub window: Duration,
     /// Checksumming payloads, including any copy into registered memory.
     pub crc: Duration,
-    /// Building frames: headers, and what lies between neighbours.
+    /// Building the headers and the padding of frames.
     pub build: Duration,
-    /// Writing frame headers and padding.
+    /// Writing the frames to their holders.
     pub fabric: Duration,
     /// Commits, from sending to the outcomes.
     pub commit: Duration,

@@ -201,7 +201,7 @@ impl Rails {
     ///
     /// - The node has several rails, and a read lacks the region's current key on all that work.
     /// - The node is not described, and rail 0 may not suit this host: it needs a card, or the user has named the
-    /// rails.
+    ///   rails.
     pub(crate) fn is_unprepared(&self, record: &RegionRecord, is_read: bool) -> bool {
         self.with(record.region.node, |table| {
             if table.are_several() {
