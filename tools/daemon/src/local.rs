@@ -1,6 +1,6 @@
 //! What a daemon does as a member of a local cluster.
 //!
-//! A *local cluster* runs all its nodes on one host, from one folder. `quarry local` starts it.
+//! A *local cluster* runs all its nodes on one host, from one folder. `quarry up` starts it.
 
 use rustix::process::Signal;
 use std::{

@@ -253,7 +253,7 @@ fn write_forbidden(f: &mut fmt::Formatter<'_>, forbidden: &v1::Forbidden) -> fmt
     match client_roles.iter().find(|role| expected.contains(&role.to_string())) {
         Some(role) => write!(
             f,
-            "this request ({request}) needs the role {role}, but the caller is {found}: use credentials made with quarry keys client --role {role}"
+            "this request ({request}) needs the role {role}, but the caller is {found}: use credentials with that role, which quarry keys client makes"
         ),
         None => {
             write!(f, "this request ({request}) must come from {}, but the caller is {found}", expected.join(" or "))
@@ -307,7 +307,7 @@ mod tests {
         };
         assert_eq!(
             message(&["admin", "meta"]),
-            "this request (Status) needs the role admin, but the caller is bob: use credentials made with quarry keys client --role admin"
+            "this request (Status) needs the role admin, but the caller is bob: use credentials with that role, which quarry keys client makes"
         );
         assert_eq!(message(&["meta"]), "this request (Status) must come from meta, but the caller is bob");
     }
