@@ -55,7 +55,7 @@ async fn read_all(blocks: &Namespace, count: usize, when: &str) {
 }
 
 /// After a fabric timeout, the client avoids the node for a while and reads another copy (`client/src/session/paths`,
-/// `read/plan.rs`). Writers exclude unreachable nodes from their grant requests (`client/src/write`).
+/// `read/fetch/plan.rs`). Writers exclude unreachable nodes from their grant requests (`client/src/write`).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn blocked_fabric_fails_only_operations_that_need_the_node() {
     if !is_inside().await {

@@ -266,7 +266,7 @@ async fn check_put(blocks: &Namespace, theirs: &Namespace, number: u64, what: &s
 }
 
 /// For each mutated reply, the client retries, returns a typed error or returns the right value. Without the signature
-/// and CRC checks (`read/check.rs`, `read/proof.rs`), a mutated Resolve reply would yield another value.
+/// and CRC checks (`read/check.rs`, `read/resolve/proof.rs`), a mutated Resolve reply would yield another value.
 #[tokio::test]
 async fn mutated_replies_never_yield_a_wrong_value() {
     let panics = watch_panics();

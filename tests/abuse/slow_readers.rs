@@ -13,7 +13,11 @@ use quarry_tests::{
     sockets, soon,
     victim::Victim,
 };
-use quarry_wire::{ids::NodeId, key::Key, limits::FRAME_ALIGN};
+use quarry_wire::{
+    ids::NodeId,
+    key::Key,
+    limits::{FRAME_ALIGN, GRANT_TTL_MAX},
+};
 use serde_json::{Value, json};
 use std::time::Duration;
 use tokio::{task::yield_now, time::Instant};
@@ -32,6 +36,7 @@ const TRANSFER_START_TIMEOUT: Duration = Duration::from_secs(2);
 const PIECES_MAX: u32 = 1000;
 /// The smallest slot that a shard grants. It covers two units of [`FRAME_ALIGN`].
 const SLOT_BYTES_MIN: u32 = 128;
+const SLOT_BYTES_MAX: u32 = 4 << 20;
 /// The byte that overwrites the old values.
 const FILL_BYTE: u8 = 0xee;
 
@@ -146,10 +151,11 @@ fn digest(bytes: &[u8]) -> Value {
 async fn reuse_memory(raw: &RawWriter, blocks: &Namespace, places: &[CopyLocation]) {
     let mut taken: Vec<(CopyLocation, Vec<bool>)> =
         places.iter().map(|place| (*place, vec![false; place.frame_bytes.div_ceil(FRAME_ALIGN)])).collect();
+    let mut slot_size = SLOT_BYTES_MAX;
     eventually(REUSED_WITHIN, "the memory of replaced values is granted again", async || {
         // Take all free memory without pausing. The loop is bounded because expiring grants keep freeing memory.
         for _ in 0..PIECES_MAX {
-            let Some(granted) = take_any(raw, blocks).await else { break };
+            let Some(granted) = take_any(raw, blocks, &mut slot_size).await else { break };
             overwrite(raw, &granted, &mut taken).await;
             // A hole of one unit is smaller than any slot, so it cannot be granted.
             if taken.iter().all(|(_, units)| units.windows(2).all(|pair| pair[0] || pair[1])) {
@@ -163,19 +169,24 @@ async fn reuse_memory(raw: &RawWriter, blocks: &Namespace, places: &[CopyLocatio
 
 /// Takes a piece of free memory, however small. A freed range is no multiple of the usual sizes, and its rest can hold
 /// the end of a frame.
-async fn take_any(raw: &RawWriter, blocks: &Namespace) -> Option<Granted> {
-    let (namespace, ttl) = (blocks.info().id, Duration::from_secs(30));
-    let mut result = raw.take(namespace, 4 << 20, ttl).await;
-    if matches!(result, Err(CallFailure::Refused(Refusal::NoSpace(_)))) {
-        result =
-            raw.grant(&GrantParams { namespace, slot_size: SLOT_BYTES_MIN, slots: 1, ttl, avoid: Vec::new() }).await;
-    }
-    match result {
-        Ok(granted) => Some(granted),
-        Err(CallFailure::Refused(Refusal::NoSpace(_))) => None,
-        Err(failure) => {
-            eprintln!("a grant failed, and is requested again: {failure:?}");
-            None
+///
+/// All memory must be taken before the first grants expire, also on a busy machine. `slot_size` therefore follows the
+/// size of the remaining holes, so that a piece costs about two calls.
+async fn take_any(raw: &RawWriter, blocks: &Namespace, slot_size: &mut u32) -> Option<Granted> {
+    let namespace = blocks.info().id;
+    loop {
+        let params = GrantParams { namespace, slot_size: *slot_size, slots: 1, ttl: GRANT_TTL_MAX, avoid: Vec::new() };
+        match raw.grant(&params).await {
+            Ok(granted) => {
+                *slot_size = SLOT_BYTES_MAX.min(*slot_size * 2);
+                return Some(granted);
+            }
+            Err(CallFailure::Refused(Refusal::NoSpace(_))) if *slot_size > SLOT_BYTES_MIN => *slot_size /= 2,
+            Err(CallFailure::Refused(Refusal::NoSpace(_))) => return None,
+            Err(failure) => {
+                eprintln!("a grant failed, and is requested again: {failure:?}");
+                return None;
+            }
         }
     }
 }
