@@ -21,7 +21,7 @@ use super::startup::Database;
 use super::{disk, keys, salvage};
 use crate::config::HostConfig;
 use crate::error::{IoContext, RaftError};
-use crate::folder::generation::{self, Generation};
+use crate::folder::generation::Generation;
 use crate::ids::GroupId;
 
 /// How many keys one batch of a purge removes.
@@ -117,7 +117,7 @@ impl Store {
         let open = Open { log: Tree::Memory(log), meta: Tree::Memory(meta), backend: Backend::Memory };
         let files = Files::new(open);
         let committer = crate::sim::disk::start_committer(Arc::clone(&files), handle);
-        let generation = Generation::in_memory(generation::FIRST);
+        let generation = Generation::in_memory(crate::folder::generation::FIRST);
         Self { dir: config.dir.clone(), generation, files, committer, data_keys: None, closing: AtomicBool::new(false) }
     }
 
