@@ -20,7 +20,7 @@ run_long() {
         programs) optional ;;
         libfabric)
             suites "fabric client e2e faults crash"
-            step newest-libfabric cargo xtask libfabric
+            step newest-libfabric cargo xtask libfabric --built
             ;;
         abuse)
             suites "abuse durable" env QUARRY_ABUSE_TIMES=25
@@ -41,7 +41,7 @@ run_long() {
             step state-figures cargo test --locked --release --package quarry-meta-state --test figures -- --ignored --test-threads 1
             step idle-raft cargo test --locked --release --package quarry-raft --test raft -- --ignored --test-threads 1 idle::
             ;;
-        verbs) step verbs tools/test-verbs --long ;;
+        verbs) step verbs tools/test-verbs --built --long ;;
         checkpoints)
             step checkpoints env QUARRY_ABUSE_TIMES=10 tools/test-python --installed -o faulthandler_timeout=0 tests/checkpoints
             step fsspec tools/test-python --installed tests/filesystem/long_abstract_suite.py
@@ -49,7 +49,7 @@ run_long() {
             ;;
         losses) step losses tools/test-python --installed -s -o faulthandler_timeout=0 tests/losses/long_losses.py ;;
         engines)
-            step model tools/test-python --model
+            step model tools/test-python --installed --model
             for release in vllm==0.34.0 vllm==0.35.0 sglang==0.5.23; do
                 step "$release" tools/test-engine --installed --serve "$release"
             done
@@ -58,7 +58,8 @@ run_long() {
             done
             ;;
         s3) step s3-tools tools/test-python --s3-tools ;;
-        upgrade | deploy | bare) step "$1" cargo xtask "$1" ;;
+        upgrade) step upgrade cargo xtask upgrade --built ;;
+        deploy | bare) step "$1" cargo xtask "$1" ;;
         dist) step dist cargo xtask dist --test ;;
     esac
 }

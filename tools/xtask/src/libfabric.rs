@@ -6,6 +6,7 @@
 use crate::{
     execute::{ExecuteError, execute},
     prepare,
+    suites::{self, BuildArgs},
 };
 use clap::Args;
 use std::{
@@ -22,8 +23,8 @@ const SHA256: &str = "8fed465ebff269ea2ebac179a25de02671ddf8df476e0f115be0890150
 /// The library's folder in the wheel, and its version.
 const LIBRARY: &str = "mpich-5.0.2.data/data/lib/mpich";
 const VERSION: &str = "2.5";
-/// The suites that use the fabric. One cargo call builds their shared dependencies once.
-const SUITES: &str = "test --locked --package quarry-fabric --package quarry-client --package quarry-tests --test fabric --test client --test e2e";
+/// The suites that use the fabric.
+const SUITES: [&str; 3] = ["fabric", "client", "e2e"];
 
 #[derive(Args, Debug)]
 pub(crate) struct LibfabricArgs {
@@ -36,6 +37,8 @@ pub(crate) struct LibfabricArgs {
     /// Run only the tests whose name contains this text.
     #[arg(value_name = "FILTER")]
     filter: Option<String>,
+    #[command(flatten)]
+    build: BuildArgs,
 }
 
 /// Why the task failed.
@@ -58,9 +61,12 @@ pub(crate) fn run(repository: &Path, args: &LibfabricArgs) -> Result<String, Lib
     let library = dir.join("libfabric.so.1");
     let library = library.canonicalize().map_err(|_| LibfabricError::NoLibrary { dir: dir.clone() })?;
     eprintln!("libfabric {version}: {}", library.display());
-    cargo(repository, &["build", "--package", "quarry", "--package", "raft-admin"], None)?;
-    let words: Vec<&str> = SUITES.split(' ').chain(args.filter.as_deref()).collect();
-    cargo(repository, &words, Some((&library, &version)))?;
+    suites::build(repository, &args.build)?;
+    for suite in SUITES {
+        let mut tests = suites::command(repository, suite);
+        select_library(&mut tests, &library, &version);
+        execute(&format!("the suite {suite}"), tests.args(&args.filter))?;
+    }
     Ok(format!("the suites pass on libfabric {version} at {}", library.display()))
 }
 
@@ -100,18 +106,14 @@ fn fetch(repository: &Path) -> Result<PathBuf, LibfabricError> {
     Ok(library)
 }
 
-fn cargo(repository: &Path, words: &[&str], library: Option<(&Path, &str)>) -> Result<(), ExecuteError> {
-    let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-    cargo.current_dir(repository).args(words);
-    if let Some((library, version)) = library {
-        let mut search = library.parent().expect("the library path has a parent").as_os_str().to_owned();
-        if let Some(others) = std::env::var_os("LD_LIBRARY_PATH") {
-            search = [search, OsString::from(":"), others].into_iter().collect();
-        }
-        cargo.env("LD_LIBRARY_PATH", search);
-        // The wheel's provider plugins need libraries that are not installed.
-        cargo.env("FI_PROVIDER_PATH", "/nonexistent");
-        cargo.env("QUARRY_TEST_LIBFABRIC", library).env("QUARRY_TEST_LIBFABRIC_VERSION", version);
+/// Makes `tests` load `library`, and tells them which library and version to expect.
+fn select_library(tests: &mut Command, library: &Path, version: &str) {
+    let mut search = library.parent().expect("the library path has a parent").as_os_str().to_owned();
+    if let Some(others) = std::env::var_os("LD_LIBRARY_PATH") {
+        search = [search, OsString::from(":"), others].into_iter().collect();
     }
-    execute(&format!("cargo {}", words.join(" ")), &mut cargo)
+    tests.env("LD_LIBRARY_PATH", search);
+    // The wheel's provider plugins need libraries that are not installed.
+    tests.env("FI_PROVIDER_PATH", "/nonexistent");
+    tests.env("QUARRY_TEST_LIBFABRIC", library).env("QUARRY_TEST_LIBFABRIC_VERSION", version);
 }

@@ -11,6 +11,7 @@ mod page;
 mod prepare;
 mod screenshot;
 mod sim;
+mod suites;
 mod upgrade;
 
 use clap::{Parser, Subcommand};
@@ -45,8 +46,8 @@ enum Command {
     Screenshot,
     /// Run the cluster simulation over many seeds.
     Sim(sim::SimArgs),
-    /// Build a release of state version 6 from git, and test a rolling update from it.
-    Upgrade,
+    /// Build the earlier releases from git, and test a rolling update from each.
+    Upgrade(suites::BuildArgs),
 }
 
 #[expect(clippy::print_stdout, reason = "prints the result of the task")]
@@ -59,7 +60,7 @@ fn main() -> ExitCode {
         Command::Figures(args) => figures::run(&root, &args).map_err(Into::into),
         Command::Deploy(args) => deploy::run(&root, &args).map_err(Into::into),
         Command::Dist(args) => dist::run(&root, &args).map_err(Into::into),
-        Command::Upgrade => upgrade::run(&root).map_err(Into::into),
+        Command::Upgrade(args) => upgrade::run(&root, &args).map_err(Into::into),
         Command::Screenshot => screenshot::run(&root).map_err(Into::into),
         Command::Bare(args) => bare::run(&root, &args).map_err(Into::into),
     });

@@ -2,10 +2,12 @@
 
 use crate::{
     execute::{ExecuteError, execute},
+    page::FileError,
     prepare,
+    suites::{self, BuildArgs},
 };
 use std::{
-    fs, io,
+    fs,
     path::{Path, PathBuf},
     process::Command,
 };
@@ -20,18 +22,19 @@ const OBJECTS_RELEASE: &str = "5d360e5";
 const COLD_RELEASE: &str = "798b3f3d";
 /// A release that reads versions 6 to 10.
 const TIER_RELEASE: &str = "539f8d53";
-const BUILD: [&str; 6] = ["build", "--locked", "--package", "quarry", "--package", "raft-admin"];
+/// The programs of a release that the tests start. Each is also the name of its package.
+const PROGRAMS: [&str; 2] = ["quarry", "raft-admin"];
 
 /// Why the task failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum UpgradeError {
-    #[error("{} cannot be created: {source}", path.display())]
-    Folder { path: PathBuf, source: io::Error },
+    #[error(transparent)]
+    File(#[from] FileError),
     #[error(transparent)]
     Execute(#[from] ExecuteError),
 }
 
-pub(crate) fn run(root: &Path) -> Result<String, UpgradeError> {
+pub(crate) fn run(root: &Path, args: &BuildArgs) -> Result<String, UpgradeError> {
     let binaries = [
         ("QUARRY_OLD_BINARIES", build_release(root, RELEASE)?),
         ("QUARRY_DURABLE_BINARIES", build_release(root, DURABLE_RELEASE)?),
@@ -39,28 +42,41 @@ pub(crate) fn run(root: &Path) -> Result<String, UpgradeError> {
         ("QUARRY_COLD_BINARIES", build_release(root, COLD_RELEASE)?),
         ("QUARRY_TIER_BINARIES", build_release(root, TIER_RELEASE)?),
     ];
-    execute("the build of this tree", cargo(root).args(BUILD))?;
-    let tests = ["test", "--locked", "--package", "quarry-tests", "--test", "durable", "--", "--ignored", "upgrade::"];
-    execute("the upgrade tests", cargo(root).args(tests).envs(binaries))?;
+    suites::build(root, args)?;
+    execute("the upgrade tests", suites::command(root, "durable").args(["--ignored", "upgrade::"]).envs(binaries))?;
     let releases = format!("{RELEASE}, {DURABLE_RELEASE}, {OBJECTS_RELEASE}, {COLD_RELEASE} and {TIER_RELEASE}");
     Ok(format!("clusters of the releases {releases} upgrade to this build"))
 }
 
-/// Returns the folder of the release's binaries. The archive has fixed timestamps, so a second run reuses the build.
+/// Returns the folder of the release's programs, and builds them unless an earlier run has.
+///
+/// The releases share one target folder, because they have most dependencies in common.
 fn build_release(root: &Path, release: &str) -> Result<PathBuf, UpgradeError> {
-    let folder = prepare::target(root).join("upgrade").join(release);
-    let archive = folder.join("sources.tar");
-    let sources = folder.join("sources");
+    let folder = prepare::target(root).join("upgrade");
+    let programs = folder.join(release);
+    if PROGRAMS.iter().all(|name| programs.join(name).exists()) {
+        return Ok(programs);
+    }
+    let archive = programs.join("sources.tar");
+    let sources = programs.join("sources");
     let target = folder.join("target");
-    fs::create_dir_all(&sources).map_err(|source| UpgradeError::Folder { path: sources.clone(), source })?;
+    fs::create_dir_all(&sources).map_err(FileError::at(&sources))?;
     execute("git archive", Command::new("git").current_dir(root).args(["archive", release, "--output"]).arg(&archive))?;
-    execute("tar", Command::new("tar").current_dir(&sources).arg("xf").arg(&archive))?;
-    execute("the build of the release", cargo(&sources).args(BUILD).arg("--target-dir").arg(&target))?;
-    Ok(target.join("debug"))
-}
+    // With the timestamps of their commit, the sources would look older to Cargo than its build of another release.
+    execute("tar", Command::new("tar").current_dir(&sources).args(["--extract", "--touch", "--file"]).arg(&archive))?;
 
-fn cargo(workspace: &Path) -> Command {
-    let mut command = Command::new(env!("CARGO"));
-    command.current_dir(workspace);
-    command
+    let mut build = Command::new(env!("CARGO"));
+    build.current_dir(&sources).args(["build", "--locked", "--target-dir"]).arg(&target);
+    build.args(PROGRAMS.map(|name| format!("--package={name}")));
+    // The tests give these programs little work, so a quick build matters more than their speed.
+    build.env("CARGO_PROFILE_DEV_OPT_LEVEL", "0").env("CARGO_PROFILE_DEV_DEBUG", "false").env("CARGO_INCREMENTAL", "0");
+    // The releases differ in this setting, and each value would need its own build of the dependencies.
+    build.env("CARGO_PROFILE_DEV_DEBUG_ASSERTIONS", "false");
+    execute("the build of the release", &mut build)?;
+
+    for name in PROGRAMS {
+        let built = target.join("debug").join(name);
+        fs::rename(&built, programs.join(name)).map_err(FileError::at(&built))?;
+    }
+    Ok(programs)
 }
