@@ -70,7 +70,8 @@ enum Precondition {
 }
 
 impl Precondition {
-    /// Whether this condition makes a late request harmless in such an origin, so that nobody need wait for its end.
+    /// Whether this condition makes a late request harmless in such an origin, so that the shard need not wait for the
+    /// end of its lease.
     const fn holds(self, kind: OriginKind) -> bool {
         matches!((self, kind), (Self::Etag, OriginKind::Azure) | (Self::VersionId, _))
     }

@@ -20,7 +20,7 @@ impl Shard {
     }
 
     /// The disk entry of `key`, if it counts as a value. It does not while its disk is offline or its node is down or
-    /// draining: nobody can read the value then, so writers must be able to create the key again.
+    /// draining: no client can read the value then, so writers must be able to create the key again.
     pub(in crate::shard) fn on_disk(&self, key: &ValueKey) -> Option<&Entry> {
         let entry = self.tier.entries.get(key)?;
         if is_marker(&key.1) || self.tier.readable_place(&self.memory, entry).is_some() { Some(entry) } else { None }
