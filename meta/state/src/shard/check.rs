@@ -3,7 +3,7 @@
 //! Decoding a snapshot checks its state. A `step` check compares the states before and after a log entry.
 
 use super::{
-    CommitEntry, Committed, Mode, Resolved, Shard, ValueRef,
+    CommitEntry, Committed, Mode, Resolved, Shard, ValueKey, ValueRef,
     memory::{occupancy::Occupancy, unused::Unused},
     writes::{
         commits::attestation,
@@ -134,7 +134,7 @@ impl Shard {
             for (slot, record) in slab.records.iter() {
                 let states = slab.slots.iter().filter_map(|slots| slots.get(slot.0 as usize));
                 let mut states = states.copied();
-                let value = self.values.get(&(grant.namespace, record.key.clone()));
+                let value = self.values.get(&ValueKey::new(grant.namespace, record.key.clone()));
                 let current = value == Some(&ValueRef::new(*id, slot));
                 let is_pinned = self.pins.holds(ValueRef::new(*id, slot));
                 let slots_match_outcome = match record.outcome() {
@@ -393,7 +393,7 @@ impl Shard {
     /// the move.
     fn check_moves(&self, before: &Self) -> Result<(), Violation> {
         for (namespace, key, ref old) in before.values.iter() {
-            let value = &(namespace, key.clone());
+            let value = &ValueKey::new(namespace, key.clone());
             let Some(new) = self.values.get(value).filter(|new| *new != old) else { continue };
             if self.slabs.get(&new.grant()).is_some_and(|slab| slab.grant.purpose == Purpose::Load) {
                 continue;
@@ -404,7 +404,7 @@ impl Shard {
             let is_immovable = before.slabs.get(&old.grant()).is_some_and(|slab| self.is_immovable(slab, *old));
             let kept = frame(&was) == frame(&is) && copies_of(self, new) >= copies_of(before, old) && !is_immovable;
             Violation::unless(was.version != is.version || kept, Invariant::NoPartialCopies, || {
-                format!("{} changed or was pinned while moving from {old:?} to {new:?}", value.1)
+                format!("{} changed or was pinned while moving from {old:?} to {new:?}", value.key)
             })?;
         }
         Ok(())

@@ -47,6 +47,7 @@ mod state;
 mod stored;
 pub mod tier;
 mod value_index;
+mod value_key;
 mod writes;
 
 pub use command::{
@@ -75,6 +76,7 @@ pub use refusal::{
 };
 use state::{RequestOutcome, ValueRef};
 pub use state::{Settings, Shard};
+use value_key::ValueKey;
 pub use writes::commits::{BatchRef, leaves};
 pub use writes::grants::{GrantPhase, GrantView};
 use writes::grants::{Phase, Slab};

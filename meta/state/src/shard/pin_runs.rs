@@ -13,7 +13,7 @@
 //! A pin keeps its whole slab from eviction. Lookups therefore get only a share of the memory, and the leading runs
 //! that fit are pinned.
 
-use super::{Resolved, Shard, SlotRef, ValueRef, pins::is_valid_duration};
+use super::{Resolved, Shard, SlotRef, ValueKey, ValueRef, pins::is_valid_duration};
 use quarry_wire::{
     ids::{NamespaceId, Ordinal, PinId, SlotIndex, WriterId},
     key::Key,
@@ -156,7 +156,7 @@ impl Shard {
     /// The slot and the payload length of the current value of `key`.
     #[must_use]
     pub fn sized_place_of(&self, namespace: NamespaceId, key: &Key) -> Option<(SlotRef, u64)> {
-        let value = self.values.get(&(namespace, key.clone()))?;
+        let value = self.values.get(&ValueKey::new(namespace, key.clone()))?;
         let slab = self.slabs.get(&value.grant())?;
         Some((SlotRef { grant: slab.grant.id, slot: value.slot }, slab.records.get(&value.slot)?.payload_bytes))
     }

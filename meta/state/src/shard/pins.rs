@@ -9,7 +9,8 @@
 //! A pin does not protect against the loss of a holder's memory, and it ends with the generation.
 
 use super::{
-    PinMiss, PinRefusal, PinRequest, PinTerm, Pinned, RenewRefusal, RequestOutcome, Resolved, Shard, ValueRef,
+    PinMiss, PinRefusal, PinRequest, PinTerm, Pinned, RenewRefusal, RequestOutcome, Resolved, Shard, ValueKey,
+    ValueRef,
     memory::quarantine::Deadline,
     pin_table::{Pin, PinLimits},
     writes::grants::{Slab, Slot, SlotRelease},
@@ -108,7 +109,7 @@ impl Shard {
             return Err(PinMiss::WrongShard { expected: shard, found: self.id });
         }
         let current = self.version(namespace, key).ok_or(PinMiss::NotFound)?;
-        let value = self.values.get(&(namespace, key.clone())).copied().ok_or(PinMiss::NotResident)?;
+        let value = self.values.get(&ValueKey::new(namespace, key.clone())).copied().ok_or(PinMiss::NotResident)?;
         Ok((value, current))
     }
 

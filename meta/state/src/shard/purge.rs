@@ -6,7 +6,7 @@
 //! A clear is driven by its caller, and the namespace stays in use. A delete arrives by the feed. It ends the
 //! namespace's grants and sessions and admits no new ones, so one pass empties the shard (*Nothing leaks*).
 
-use super::{Shard, ShardOutcome, objects::ObjectId};
+use super::{Shard, ShardOutcome, ValueKey, objects::ObjectId};
 use crate::{
     Feature, Invariant, Violation,
     directory::{Remains, Removal},
@@ -122,7 +122,7 @@ impl Shard {
         let dropped = keys.len() as u64;
         let after = if dropped == PURGE_BATCH { keys.last().cloned() } else { None };
         for key in keys {
-            self.remove_value(&(namespace, key));
+            self.remove_value(&ValueKey::new(namespace, key));
         }
         Purged { dropped, kept: 0, after }
     }

@@ -1,7 +1,7 @@
 //! Read-only queries, which a leader serves once its read index is applied. Issuing a lease needs no log entry.
 
 use super::{
-    BatchRef, Shard, ValueRef,
+    BatchRef, Shard, ValueKey, ValueRef,
     writes::grants::{Row, Slab, Slot},
 };
 use crate::{
@@ -130,7 +130,7 @@ impl Shard {
     /// The current version of `key`, if it has a value.
     #[must_use]
     pub fn version(&self, namespace: NamespaceId, key: &Key) -> Option<Version> {
-        let key = (namespace, key.clone());
+        let key = ValueKey::new(namespace, key.clone());
         let Some(value) = self.values.get(&key) else {
             return self.outside_memory(&key).map(|(version, _)| version);
         };
@@ -140,16 +140,16 @@ impl Shard {
     /// The current version of `key` and where its copies are.
     #[must_use]
     pub fn resolve(&self, namespace: NamespaceId, key: &Key) -> Option<Resolved> {
-        let key = (namespace, key.clone());
+        let key = ValueKey::new(namespace, key.clone());
         if let Some(resident) = self.values.get(&key) {
             return self.resolved(*resident);
         }
         let (version, Content { kind, payload_bytes, payload_crc }) = self.outside_memory(&key)?;
-        Some(Resolved { namespace, key: key.1, version, kind, payload_bytes, payload_crc, copies: Vec::new() })
+        Some(Resolved { namespace, key: key.key, version, kind, payload_bytes, payload_crc, copies: Vec::new() })
     }
 
     /// The value of `key` in the journals or in the disk tier.
-    fn outside_memory(&self, key: &(NamespaceId, Key)) -> Option<(Version, Content)> {
+    fn outside_memory(&self, key: &ValueKey) -> Option<(Version, Content)> {
         let journaled = self.durable.catalog.get(key).map(|value| (value.version, value.content));
         journaled.or_else(|| self.on_disk(key).map(|entry| (entry.version, entry.content)))
     }
@@ -207,7 +207,7 @@ impl Shard {
     /// Whether `key` has a value.
     #[must_use]
     pub fn has(&self, namespace: NamespaceId, key: &Key) -> bool {
-        let key = (namespace, key.clone());
+        let key = ValueKey::new(namespace, key.clone());
         self.values.contains_key(&key) || self.outside_memory(&key).is_some()
     }
 
@@ -217,8 +217,10 @@ impl Shard {
         // A prefix longer than any key matches nothing. An empty prefix starts at the lowest key.
         let least = if prefix.is_empty() { Key::new([0]) } else { Key::new(prefix) }.ok();
         let lower = match (least, after) {
-            (Some(least), Some(after)) if *after >= least => Some(Bound::Excluded((namespace, after.clone()))),
-            (Some(least), _) => Some(Bound::Included((namespace, least))),
+            (Some(least), Some(after)) if *after >= least => {
+                Some(Bound::Excluded(ValueKey::new(namespace, after.clone())))
+            }
+            (Some(least), _) => Some(Bound::Included(ValueKey::new(namespace, least))),
             (None, _) => None,
         };
         let matches = move |of: NamespaceId, key: &Key| of == namespace && key.as_bytes().starts_with(prefix);
@@ -226,12 +228,12 @@ impl Shard {
         let durable = durable
             .into_iter()
             .flat_map(|lower| self.durable.catalog.values().range((lower, Bound::Unbounded)))
-            .take_while(move |((of, key), _)| matches(*of, key))
-            .map(|((_, key), value)| self.listed_durable(key, value));
+            .take_while(move |(found, _)| matches(found.namespace, &found.key))
+            .map(|(ValueKey { key, .. }, value)| self.listed_durable(key, value));
         let on_disk = (cache.clone().into_iter())
             .flat_map(|lower| self.tier.entries.range((lower, Bound::Unbounded)))
-            .take_while(move |((of, key), _)| matches(*of, key))
-            .map(|((_, key), entry)| {
+            .take_while(move |(found, _)| matches(found.namespace, &found.key))
+            .map(|(ValueKey { key, .. }, entry)| {
                 let Content { payload_bytes, payload_crc, .. } = entry.content;
                 Listed { key, version: entry.version, payload_bytes, payload_crc, copies: 0 }
             });

@@ -5,7 +5,7 @@
 //! In these names, *cold* stands for all of state version 9, which introduced the eviction of cold slabs.
 
 use super::{
-    Shard, ValueRef,
+    Shard, ValueKey, ValueRef,
     durable::{Durable, History},
     eviction::cold::Cold,
     memory::{occupancy::Occupancy, unused::Unused, warm::Warm},
@@ -78,7 +78,7 @@ impl Shard {
         let mut shared = value_index::ValueIndex::default();
         for (namespace, key, at) in self.values.iter() {
             let key = of_record(at).filter(|known| *known == key).unwrap_or(key);
-            shared.insert((namespace, key.clone()), at);
+            shared.insert(ValueKey::new(namespace, key.clone()), at);
         }
         self.values = shared;
     }

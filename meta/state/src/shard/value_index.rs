@@ -3,7 +3,7 @@
 //! A large index does not fit into the processor's cache, and a key's bytes lie behind a pointer. Each entry therefore
 //! repeats the start of its key, which decides nearly all comparisons without a second cache miss.
 
-use super::ValueRef;
+use super::{ValueKey, ValueRef};
 use crate::ordered::Map;
 use quarry_wire::{ids::NamespaceId, key::Key};
 use serde::{Deserialize, Serialize};
@@ -16,13 +16,13 @@ const PREFETCH_VALUES_MIN: usize = 100_000;
 /// The paths of many more keys would displace each other.
 const PREFETCH_KEYS_MAX: usize = 256;
 
-/// Has the order and the encoding of a map with the keys `(NamespaceId, Key)`.
+/// Has the order and the encoding of a map with [`ValueKey`]s as its keys.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub(super) struct ValueIndex(Map<IndexKey, ValueRef>);
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-#[serde(from = "(NamespaceId, Key)", into = "(NamespaceId, Key)")]
+#[serde(from = "ValueKey", into = "ValueKey")]
 struct IndexKey {
     /// The namespace and the first bytes of the key, big-endian and padded with zeros.
     start: [u64; 3],
@@ -35,8 +35,8 @@ impl IndexKey {
     }
 }
 
-impl From<(NamespaceId, Key)> for IndexKey {
-    fn from((namespace, key): (NamespaceId, Key)) -> Self {
+impl From<ValueKey> for IndexKey {
+    fn from(ValueKey { namespace, key }: ValueKey) -> Self {
         let mut words = [[0; 8]; 3];
         let (id, inline) = words.as_flattened_mut().split_at_mut(size_of::<NamespaceId>());
         id.copy_from_slice(&namespace.0.to_be_bytes());
@@ -46,9 +46,9 @@ impl From<(NamespaceId, Key)> for IndexKey {
     }
 }
 
-impl From<IndexKey> for (NamespaceId, Key) {
+impl From<IndexKey> for ValueKey {
     fn from(entry: IndexKey) -> Self {
-        (entry.namespace(), entry.key)
+        Self::new(entry.namespace(), entry.key)
     }
 }
 
@@ -57,28 +57,30 @@ impl ValueIndex {
         self.0.len()
     }
 
-    pub(super) fn get(&self, key: &(NamespaceId, Key)) -> Option<&ValueRef> {
+    pub(super) fn get(&self, key: &ValueKey) -> Option<&ValueRef> {
         self.0.get(&IndexKey::from(key.clone()))
     }
 
-    pub(super) fn contains_key(&self, key: &(NamespaceId, Key)) -> bool {
+    pub(super) fn contains_key(&self, key: &ValueKey) -> bool {
         self.get(key).is_some()
     }
 
     /// Speeds up the calls for `keys` that follow, and changes nothing.
     pub(super) fn prefetch<'a>(&self, namespace: NamespaceId, keys: impl Iterator<Item = &'a Key>) {
         if self.len() >= PREFETCH_VALUES_MIN {
-            let keys = Vec::from_iter(keys.take(PREFETCH_KEYS_MAX).map(|key| IndexKey::from((namespace, key.clone()))));
+            let keys = Vec::from_iter(
+                keys.take(PREFETCH_KEYS_MAX).map(|key| IndexKey::from(ValueKey::new(namespace, key.clone()))),
+            );
             self.0.prefetch(&keys, |entry| entry.start[0]);
         }
     }
 
     /// Returns the previous slot.
-    pub(super) fn insert(&mut self, key: (NamespaceId, Key), slot: ValueRef) -> Option<ValueRef> {
+    pub(super) fn insert(&mut self, key: ValueKey, slot: ValueRef) -> Option<ValueRef> {
         self.0.insert(key.into(), slot)
     }
 
-    pub(super) fn remove(&mut self, key: &(NamespaceId, Key)) -> Option<ValueRef> {
+    pub(super) fn remove(&mut self, key: &ValueKey) -> Option<ValueRef> {
         self.0.remove(&IndexKey::from(key.clone()))
     }
 
@@ -86,10 +88,7 @@ impl ValueIndex {
         self.iter_from(Bound::Unbounded)
     }
 
-    pub(super) fn iter_from(
-        &self,
-        lower: Bound<(NamespaceId, Key)>,
-    ) -> impl Iterator<Item = (NamespaceId, &Key, ValueRef)> {
+    pub(super) fn iter_from(&self, lower: Bound<ValueKey>) -> impl Iterator<Item = (NamespaceId, &Key, ValueRef)> {
         let entries = self.0.range((lower.map(IndexKey::from), Bound::Unbounded));
         entries.map(|(entry, slot)| (entry.namespace(), &entry.key, *slot))
     }
@@ -109,10 +108,13 @@ mod tests {
                 }
             }
         }
+        let value_key = |(namespace, key): &(NamespaceId, Key)| ValueKey::new(*namespace, key.clone());
         for one in &keys {
-            let entry = IndexKey::from(one.clone());
+            let entry = IndexKey::from(value_key(one));
             assert_eq!(postcard::to_allocvec(&entry), postcard::to_allocvec(one));
-            assert!(keys.iter().all(|other| entry.cmp(&other.clone().into()) == one.cmp(other)), "{one:?}");
+            assert_eq!(postcard::to_allocvec(&value_key(one)), postcard::to_allocvec(one));
+            assert!(keys.iter().all(|other| entry.cmp(&value_key(other).into()) == one.cmp(other)), "{one:?}");
+            assert!(keys.iter().all(|other| value_key(one).cmp(&value_key(other)) == one.cmp(other)), "{one:?}");
         }
     }
 }

@@ -8,7 +8,7 @@
 //! the damage again.
 
 use crate::shard::{
-    CheckedCopy, CopyRefusal, DroppedCopy, Shard,
+    CheckedCopy, CopyRefusal, DroppedCopy, Shard, ValueKey,
     writes::grants::{Slot, SlotRelease},
 };
 use quarry_wire::frame::FrameHeader;
@@ -24,7 +24,8 @@ impl Shard {
 
     /// The reported value, and the index of the damaged copy's holder in its grant.
     fn damaged(&self, report: &CheckedCopy) -> Result<(crate::shard::ValueRef, usize), CopyRefusal> {
-        let value = self.values.get(&(report.namespace, report.key.clone())).ok_or(CopyRefusal::NotCurrent)?;
+        let value =
+            self.values.get(&ValueKey::new(report.namespace, report.key.clone())).ok_or(CopyRefusal::NotCurrent)?;
         let slab = &self.slabs[&value.grant()];
         let record = &slab.records[&value.slot];
         if record.version != report.version {

@@ -15,7 +15,7 @@ use crate::{
     ids::extents_of,
     shard::{
         CommitEntry, CommitOutcome, CommitRefusal, Committed, GrantRefusal, Mode, MoveRequest, Proposed, Resolved,
-        ResolvedCopy, Shard, ShardCommand, SlotRef, ValueRef,
+        ResolvedCopy, Shard, ShardCommand, SlotRef, ValueKey, ValueRef,
         memory::index::NodeSpace,
         writes::grants::{Slab, Slot},
     },
@@ -148,13 +148,13 @@ impl Shard {
     fn current_at(&self, namespace: NamespaceId, key: &Key, from: SlotRef) -> Option<(&Slab, ValueRef)> {
         let value = ValueRef::new(from.grant.sequence, from.slot);
         let slab = self.slabs.get(&value.grant()).filter(|slab| slab.grant.id == from.grant)?;
-        (self.values.get(&(namespace, key.clone())) == Some(&value)).then_some((slab, value))
+        (self.values.get(&ValueKey::new(namespace, key.clone())) == Some(&value)).then_some((slab, value))
     }
 
     /// The slot of the current value of `key`.
     #[must_use]
     pub fn place_of(&self, namespace: NamespaceId, key: &Key) -> Option<SlotRef> {
-        let value = self.values.get(&(namespace, key.clone()))?;
+        let value = self.values.get(&ValueKey::new(namespace, key.clone()))?;
         Some(SlotRef { grant: self.slabs.get(&value.grant())?.grant.id, slot: value.slot })
     }
 

@@ -1,7 +1,7 @@
 //! Applies each [`DurableCommand`] for [`Shard::apply`], and removes the values that are deleted or whose hold has ended.
 
-use super::{DurableCommand, DurableOutcome, Value, ValueKey, VersionId, catalog};
-use crate::shard::{Shard, ShardOutcome};
+use super::{DurableCommand, DurableOutcome, Value, VersionId, catalog};
+use crate::shard::{Shard, ShardOutcome, ValueKey};
 use quarry_wire::{grant::Class, ids::NamespaceId, page::PageName};
 
 impl Shard {
@@ -64,7 +64,7 @@ impl Shard {
         // A node may still offer an unlisted page of this version from before the restore. It must not become an
         // orphan.
         if value.generation < self.generation {
-            self.remember_removed(VersionId { namespace: key.0, key: key.1.clone(), version: value.version });
+            self.remember_removed(VersionId { namespace: key.namespace, key: key.key.clone(), version: value.version });
         }
     }
 

@@ -1,7 +1,10 @@
 //! The durable values of a shard. Every change passes through this module, which keeps the totals in step.
 
 use super::unuploaded::{PutId, Unuploaded};
-use crate::ordered::{Map, Set};
+use crate::{
+    ordered::{Map, Set},
+    shard::ValueKey,
+};
 use quarry_wire::{
     frame,
     ids::{Generation, GrantId, NamespaceId, NodeId, SlotIndex},
@@ -18,20 +21,18 @@ use std::{
     ops::{Bound, RangeInclusive},
 };
 
-pub(in crate::shard) type ValueKey = (NamespaceId, Key);
-
 pub(super) fn key_of(name: &PageName) -> ValueKey {
-    (name.namespace, name.key.clone())
+    ValueKey::new(name.namespace, name.key.clone())
 }
 
 /// The most journal space that one copy of a value takes.
 pub(super) fn record_bytes(key: &ValueKey, value: &Value) -> u64 {
-    value.content.payload_bytes + key.1.as_bytes().len() as u64 + (RECORD_OVERHEAD_BYTES - KEY_BYTES_MAX as u64)
+    value.content.payload_bytes + key.key.as_bytes().len() as u64 + (RECORD_OVERHEAD_BYTES - KEY_BYTES_MAX as u64)
 }
 
 /// The keys that the pages of `put` can have.
-fn page_keys((namespace, anchor, version): PutId) -> RangeInclusive<ValueKey> {
-    let key = |number| (namespace, PageKey { anchor, version, number }.to_key());
+fn page_keys(PutId { namespace, anchor, version }: PutId) -> RangeInclusive<ValueKey> {
+    let key = |number| ValueKey::new(namespace, PageKey { anchor, version, number }.to_key());
     key(0)..=key(u32::MAX)
 }
 
@@ -74,7 +75,7 @@ impl Value {
         self.copies.iter().find(|copy| copy.node == node)
     }
 
-    pub(super) fn page(&self, (namespace, key): &ValueKey, copy: &ListedCopy) -> Page {
+    pub(super) fn page(&self, ValueKey { namespace, key }: &ValueKey, copy: &ListedCopy) -> Page {
         let ListedCopy { grant, slot, .. } = *copy;
         let name = PageName { namespace: *namespace, key: key.clone(), version: self.version, number: 0, grant, slot };
         Page { name, content: self.content }
@@ -151,17 +152,17 @@ impl Catalog {
     /// Like [`Self::pages_of`], for the pages with these numbers.
     pub(in crate::shard) fn pages_in(
         &self,
-        (namespace, anchor, version): PutId,
+        PutId { namespace, anchor, version }: PutId,
         numbers: std::ops::Range<u32>,
     ) -> impl Iterator<Item = (&ValueKey, &Value)> {
-        let key = |number| (namespace, PageKey { anchor, version, number }.to_key());
+        let key = |number| ValueKey::new(namespace, PageKey { anchor, version, number }.to_key());
         self.values.range(key(numbers.start)..key(numbers.end))
     }
 
     /// The first key of `namespace` above `after` whose value has no copy.
     pub(in crate::shard) fn next_lost(&self, namespace: NamespaceId, after: Key) -> Option<&Key> {
-        let (of, key) = self.lost.range((Bound::Excluded((namespace, after)), Bound::Unbounded)).next()?;
-        (*of == namespace).then_some(key)
+        let next = self.lost.range((Bound::Excluded(ValueKey::new(namespace, after)), Bound::Unbounded)).next()?;
+        (next.namespace == namespace).then_some(&next.key)
     }
 
     /// Sets whether the present and future pages of an object await an upload.
@@ -183,10 +184,10 @@ impl Catalog {
         if value.is_lost() {
             self.lost.remove(key);
         }
-        let stored = self.stored.get_mut(&key.0).expect("the value was counted");
-        *stored -= value.quota_bytes(&key.1);
+        let stored = self.stored.get_mut(&key.namespace).expect("the value was counted");
+        *stored -= value.quota_bytes(&key.key);
         if *stored == 0 {
-            self.stored.remove(&key.0);
+            self.stored.remove(&key.namespace);
         }
         if let Some(end) = value.hold_end {
             self.hold_ends.remove(&(end, key.clone()));
@@ -233,7 +234,7 @@ impl Catalog {
 
     fn count(&mut self, key: &ValueKey, value: &Value) {
         *self.spreads.or_default(value.spread()) += 1;
-        *self.stored.entry(key.0).or_default() += value.quota_bytes(&key.1);
+        *self.stored.entry(key.namespace).or_default() += value.quota_bytes(&key.key);
         self.listed.add(key, value);
         self.hold_ends.extend(value.hold_end.map(|end| (end, key.clone())));
         if value.is_lost() {

@@ -3,7 +3,10 @@
 //! Decoding a snapshot checks its state. A `step` check compares the states before and after a log entry.
 
 use super::{Durable, catalog::Catalog};
-use crate::{Invariant, Violation, shard::Shard};
+use crate::{
+    Invariant, Violation,
+    shard::{Shard, ValueKey},
+};
 use quarry_wire::limits::COPIES_MAX;
 
 impl Shard {
@@ -39,12 +42,12 @@ impl Shard {
 
     fn check_catalog(&self) -> Result<(), Violation> {
         for (key, value) in self.durable.catalog.values() {
-            let is_valid = self.is_durable(key.0)
-                && key.1.shard(key.0, self.settings.shards) == self.id
+            let is_valid = self.is_durable(key.namespace)
+                && key.key.shard(key.namespace, self.settings.shards) == self.id
                 && (1..=COPIES_MAX).contains(&usize::from(value.wanted))
                 && value.hold_end.is_none_or(|end| end >= self.now)
                 && value.copies.is_sorted_by(|one, next| one.node < next.node);
-            Violation::unless(is_valid, Invariant::DurableMeansDurable, || format!("{} is {value:?}", key.1))?;
+            Violation::unless(is_valid, Invariant::DurableMeansDurable, || format!("{} is {value:?}", key.key))?;
             for copy in &value.copies {
                 let name = value.page(key, copy).name;
                 let is_kept = self.durable.holders.get(&copy.node).is_some_and(|holder| copy.round <= holder.round)
@@ -61,8 +64,8 @@ impl Shard {
     fn check_resident_values(&self) -> Result<(), Violation> {
         for (namespace, key, place) in self.values.iter().filter(|(namespace, ..)| self.is_durable(*namespace)) {
             let resident = self.resolved(place).map(|it| (it.version, it.payload_crc));
-            let current =
-                self.durable.catalog.get(&(namespace, key.clone())).map(|it| (it.version, it.content.payload_crc));
+            let journaled = self.durable.catalog.get(&ValueKey::new(namespace, key.clone()));
+            let current = journaled.map(|it| (it.version, it.content.payload_crc));
             Violation::unless(resident == current, Invariant::NoPartialCopies, || {
                 format!("{key} is {resident:?} in memory and {current:?} in journals")
             })?;

@@ -6,7 +6,7 @@
 use super::DurableCommand;
 use crate::shard::{
     CommitEntry, CommitOutcome, CommitRefusal, Committed, GrantRefusal, Mode, MoveRequest, Proposed, Shard,
-    ShardCommand, copies::moves::most_slots,
+    ShardCommand, ValueKey, copies::moves::most_slots,
 };
 use quarry_wire::{
     grant::{Grant, Purpose},
@@ -58,7 +58,7 @@ impl Shard {
         entry: &CommitEntry,
         valid_copies: usize,
     ) -> CommitOutcome {
-        let key = (namespace, entry.key.clone());
+        let key = ValueKey::new(namespace, entry.key.clone());
         let current = self.durable.catalog.get(&key);
         if !current.is_some_and(|value| value.version == entry.version && value.content == entry.content()) {
             return Err(CommitRefusal::NotCurrent { current: current.map(|value| value.version) });
@@ -87,14 +87,18 @@ impl Shard {
         let room = |node: NodeId| rooms.get(&node).copied().unwrap_or_default();
         // The pages are grouped by holder and size class. Each group has the largest slot that one of them needs.
         let mut groups: BTreeMap<(NodeId, u64), (SlotSize, Vec<Page>)> = BTreeMap::new();
-        for key in keys.iter().map(|key| (namespace, key.clone())).filter(|key| !self.values.contains_key(key)) {
+        for key in keys {
+            let key = ValueKey::new(namespace, key.clone());
+            if self.values.contains_key(&key) {
+                continue;
+            }
             let Some(value) = self.durable.catalog.get(&key) else { continue };
             let usable = (value.copies.iter())
                 .filter(|copy| self.is_confirmed(copy.node, copy.round) && !limits.avoid.contains(&copy.node));
             let Some(copy) = usable.max_by_key(|copy| (!self.is_drained(copy.node), room(copy.node).free)) else {
                 continue;
             };
-            let size = value.slot_size(&key.1);
+            let size = value.slot_size(&key.key);
             let (largest, pages) = groups.entry((copy.node, size_class(size))).or_insert((size, Vec::new()));
             *largest = size.max(*largest);
             pages.push(value.page(&key, copy));

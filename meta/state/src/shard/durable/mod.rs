@@ -41,7 +41,7 @@ mod unuploaded;
 mod writes;
 
 pub use balance::{BalanceLimits, JournalUse, MovedPages};
-pub(super) use catalog::{Value, ValueKey};
+pub(super) use catalog::Value;
 pub use command::{
     DurableCommand, DurableOutcome, InventoryStep, OrphanDecision, OrphanRefusal, Report, StaleReport, Terms, Verdict,
     VersionId,

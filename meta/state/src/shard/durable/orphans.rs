@@ -11,7 +11,7 @@ use super::{
     OrphanDecision, OrphanRefusal, VersionId,
     catalog::{ListedCopy, Value},
 };
-use crate::shard::Shard;
+use crate::shard::{Shard, ValueKey};
 use quarry_wire::{
     ids::{GrantId, NodeId},
     page::{Content, Page, PageName},
@@ -196,7 +196,7 @@ impl Shard {
                 self.order_forget(page.copy.node, page.name(id));
             }
         }
-        let key = (id.namespace, id.key.clone());
+        let key = ValueKey::new(id.namespace, id.key.clone());
         self.remove_value(&key);
         self.durable.catalog.insert(key, value);
         self.history.record_change();

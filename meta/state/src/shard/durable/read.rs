@@ -3,7 +3,7 @@
 //! The counts need no scan, because the catalog counts its values by [`Spread`]: their wanted copies and holders.
 
 use super::catalog::{ListedCopy, Spread, Value};
-use crate::shard::{Listed, Shard};
+use crate::shard::{Listed, Shard, ValueKey};
 use quarry_wire::{
     ids::{NamespaceId, NodeId},
     key::Key,
@@ -98,7 +98,7 @@ impl Shard {
     /// The durable value of `key`. Copies on the `silent` nodes are unavailable.
     #[must_use]
     pub fn locate(&self, namespace: NamespaceId, key: &Key, silent: &BTreeSet<NodeId>) -> Option<Located> {
-        let key = (namespace, key.clone());
+        let key = ValueKey::new(namespace, key.clone());
         let value = self.durable.catalog.get(&key)?;
         let describe = |copy: &ListedCopy| JournaledCopy {
             node: copy.node,
@@ -106,7 +106,7 @@ impl Shard {
             available: self.is_confirmed(copy.node, copy.round) && !silent.contains(&copy.node),
         };
         let journaled: Vec<JournaledCopy> = value.copies.iter().map(describe).collect();
-        let resident: Vec<NodeId> = self.resolve(namespace, &key.1)?.copies.iter().map(|it| it.region.node).collect();
+        let resident: Vec<NodeId> = self.resolve(namespace, &key.key)?.copies.iter().map(|it| it.region.node).collect();
         let availability = if journaled.iter().any(|it| it.available) || resident.iter().any(|it| !silent.contains(it))
         {
             Availability::Present

@@ -6,8 +6,8 @@
 //! A value's [`Spread`] is its wanted number of copies and its holders. Many values share one, so the planner examines
 //! the spreads before it scans any values.
 
-use super::catalog::{Spread, Value, ValueKey};
-use crate::shard::{Shard, plan};
+use super::catalog::{Spread, Value};
+use crate::shard::{Shard, ValueKey, plan};
 use quarry_wire::{
     ids::{GrantId, NodeId},
     page::Page,
@@ -86,7 +86,7 @@ impl Shard {
         let catalog = &self.durable.catalog;
         let due: BTreeMap<&Spread, u64> = catalog.spreads().filter_map(|(it, _)| Some((it, room_for(it)?))).collect();
         let fits = |(key, value): (&ValueKey, &Value)| {
-            due.get(&value.spread()).is_some_and(|free| *free >= u64::from(value.slot_size(&key.1).0))
+            due.get(&value.spread()).is_some_and(|free| *free >= u64::from(value.slot_size(&key.key).0))
         };
         !due.is_empty() && catalog.values().iter().any(fits)
     }
@@ -114,7 +114,7 @@ impl Shard {
         avoid: &BTreeSet<NodeId>,
         room: &mut BTreeMap<NodeId, u64>,
     ) -> Option<PlannedRepair> {
-        let bytes = u64::from(value.slot_size(&key.1).0);
+        let bytes = u64::from(value.slot_size(&key.key).0);
         let fits = |node: NodeId, free: u64| free >= bytes && value.copy_on(node).is_none();
         // While the journals are full, every plan visits every value, so this check precedes the hashing.
         if !room.iter().any(|(node, free)| fits(*node, *free)) {

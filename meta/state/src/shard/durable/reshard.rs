@@ -36,7 +36,7 @@ impl Shard {
         let shard_index = |namespace: NamespaceId, key: &Key| key.shard(namespace, count).0 as usize - 1;
         for from in old {
             for (key, value) in from.durable.catalog.values() {
-                let to = &mut new[shard_index(key.0, &key.1)];
+                let to = &mut new[shard_index(key.namespace, &key.key)];
                 let mut value = value.clone();
                 value.hold_end = value.hold_end.map(|end| now.after(end.since(from.now)));
                 for copy in &mut value.copies {

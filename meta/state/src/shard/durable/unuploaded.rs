@@ -3,8 +3,8 @@
 //! A *put* here is one version of an object. The catalog calls [`Unuploaded::count_if_page`] to subtract a value before
 //! it changes its copies, and again to add it afterwards.
 
-use super::catalog::{Value, ValueKey};
-use crate::ordered::Map;
+use super::catalog::Value;
+use crate::{ordered::Map, shard::ValueKey};
 use quarry_wire::{
     ids::{NamespaceId, NodeId},
     object::{Anchor, PageKey},
@@ -12,8 +12,20 @@ use quarry_wire::{
 };
 use std::collections::BTreeMap;
 
-/// Identifies the pages of one version of an object.
-pub(in crate::shard) type PutId = (NamespaceId, Anchor, Version);
+/// Identifies the pages of one version of an object. Snapshots list sessions in the order of these fields.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(in crate::shard) struct PutId {
+    pub(in crate::shard) namespace: NamespaceId,
+    pub(in crate::shard) anchor: Anchor,
+    pub(in crate::shard) version: Version,
+}
+
+impl PutId {
+    /// The put that `page` belongs to.
+    pub(in crate::shard) const fn of_page(namespace: NamespaceId, page: &PageKey) -> Self {
+        Self { namespace, anchor: page.anchor, version: page.version }
+    }
+}
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(in crate::shard) struct Unuploaded {
@@ -52,14 +64,14 @@ impl Unuploaded {
 
     /// Adds or subtracts the copies of a value, if it is a page of a counted put.
     pub(super) fn count_if_page(&mut self, key: &ValueKey, value: &Value, add: bool) {
-        let page = if self.puts.is_empty() { None } else { PageKey::parse(&key.1) };
-        if page.is_some_and(|page| self.puts.contains_key(&(key.0, page.anchor, page.version))) {
+        let page = if self.puts.is_empty() { None } else { PageKey::parse(&key.key) };
+        if page.is_some_and(|page| self.puts.contains_key(&PutId::of_page(key.namespace, &page))) {
             self.count(key, value, add);
         }
     }
 
     fn count(&mut self, key: &ValueKey, page: &Value, add: bool) {
-        let bytes = u64::from(page.slot_size(&key.1).0);
+        let bytes = u64::from(page.slot_size(&key.key).0);
         for copy in &page.copies {
             let total = self.bytes.entry(copy.node).or_default();
             *total = if add { *total + bytes } else { *total - bytes };

@@ -8,7 +8,7 @@ use super::{Terms, catalog::Value};
 use crate::{
     cow_arc::CowArc,
     shard::{
-        CommitEntry, Shard,
+        CommitEntry, Shard, ValueKey,
         writes::grants::{Slot, SlotRelease},
     },
 };
@@ -90,7 +90,7 @@ impl Shard {
     ) {
         let Some(terms) = self.write_terms(id) else { return };
         let name = entry.page_name(&self.slabs[&id].grant);
-        let key = (name.namespace, entry.key.clone());
+        let key = ValueKey::new(name.namespace, entry.key.clone());
         self.remove_value(&key);
         // A put that is retried across a restore has left its first pages as orphans. If the restore repeated a
         // generation, an orphan can have the same name as a new page. Unlist it first, or discarding the orphans would

@@ -7,7 +7,7 @@
 //! as for replaced values, so a retried commit gets its original outcome (*Idempotent commits*).
 
 use crate::shard::{
-    EvictRefusal, Evicted, Shard,
+    EvictRefusal, Evicted, Shard, ValueKey,
     writes::grants::{Slab, Slot, SlotRelease},
 };
 use quarry_wire::ids::{GrantId, SlotIndex};
@@ -41,10 +41,11 @@ impl Shard {
         if !slab.has_copies() {
             return Err(EvictRefusal::Empty { grant });
         }
-        let values: Vec<_> = slab.values().map(|(_, record)| (slab.grant.namespace, record.key.clone())).collect();
+        let values: Vec<_> =
+            slab.values().map(|(_, record)| ValueKey::new(slab.grant.namespace, record.key.clone())).collect();
         let runs: Vec<_> = (0..slab.slots.len()).map(|holder| (holder, slab.runs_of_copies(holder))).collect();
         let mut evicted = Evicted { values: u32::try_from(values.len()).unwrap_or(u32::MAX), bytes: 0 };
-        self.values.prefetch(slab.grant.namespace, values.iter().map(|(_, key)| key));
+        self.values.prefetch(slab.grant.namespace, values.iter().map(|value| &value.key));
         for value in values {
             let gone = self.values.remove(&value);
             assert!(gone.is_some_and(|at| at.grant() == grant.sequence), "a committed slot is its key's current value");

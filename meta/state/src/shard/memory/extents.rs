@@ -11,7 +11,7 @@ use crate::{
     ids::{extents_in, extents_of, regions_of},
     lending::{NodeMemory, ShardMemory},
     shard::{
-        DropRefusal, FeedRefusal, Shard,
+        DropRefusal, FeedRefusal, Shard, ValueKey,
         tier::Tier,
         writes::grants::{Row, Slab, Slot, SlotRelease},
     },
@@ -230,7 +230,7 @@ impl Shard {
             return;
         }
         if let Some(record) = slab.records.get(&slot) {
-            self.values.remove(&(slab.grant.namespace, record.key.clone()));
+            self.values.remove(&ValueKey::new(slab.grant.namespace, record.key.clone()));
             // Holders at which the slot is still granted must not add a copy later.
             self.quarantine_slot(id, slot);
         }

@@ -3,7 +3,7 @@
 //! Every replica runs this within [`Shard::apply`].
 
 use super::{ExtraTerms, ObjectCommand, ObjectId, ObjectOutcome, ObjectRefusal, ObjectResult, Objects, Stated};
-use crate::shard::Shard;
+use crate::shard::{Shard, ValueKey};
 use quarry_wire::{ids::NamespaceId, key::Key, object::ObjectKey, units::LogTime};
 
 impl Shard {
@@ -123,7 +123,7 @@ impl Shard {
             // A restored shard may have adopted orphaned pages before it knew what they are.
             let strays: Vec<Key> = self.list(namespace, b"", None).map(|listed| listed.key.clone()).collect();
             for key in strays {
-                self.remove_value(&(namespace, key));
+                self.remove_value(&ValueKey::new(namespace, key));
             }
         }
         Ok(())

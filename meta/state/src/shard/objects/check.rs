@@ -20,9 +20,9 @@ impl Shard {
             && self.durable.catalog.unuploaded.puts().eq(&objects.unuploaded_puts());
         Violation::unless(is_indexed, Invariant::IndexAgrees, || "object indexes".to_owned())?;
         for (put, session) in objects.sessions.by_put() {
-            let is_valid = self.admit_object(put.0, &session.id.key).is_ok()
+            let is_valid = self.admit_object(put.namespace, &session.id.key).is_ok()
                 && session.end > self.now
-                && !self.is_deleted(put.0)
+                && !self.is_deleted(put.namespace)
                 && !objects.has_owner(put);
             Violation::unless(is_valid, Invariant::NothingLeaks, || format!("invalid {session:?}"))?;
             self.check_attempts(session)?;

@@ -12,7 +12,11 @@ use super::{
     Comparison, Completion, CompletionTerms, NamedPart, ObjectId, ObjectOutcome, ObjectRecord, ObjectRefusal,
     ObjectResult, PartExtras, Stated, sessions::Session, table::lowest_key,
 };
-use crate::{Invariant, Violation, ordered::Map, shard::Shard};
+use crate::{
+    Invariant, Violation,
+    ordered::Map,
+    shard::{Shard, ValueKey, durable::PutId},
+};
 use quarry_wire::{
     ids::NamespaceId,
     key::Key,
@@ -249,7 +253,7 @@ impl Shard {
         let mut left = part.pages.length;
         let mut sum = Checksum::default();
         let pages = self.durable.catalog.pages_in(id.put(), numbers.clone());
-        for (((_, key), page), next) in pages.zip(numbers.start..) {
+        for ((ValueKey { key, .. }, page), next) in pages.zip(numbers.start..) {
             let bytes = page.content.payload_bytes;
             if PageKey::parse(key).is_none_or(|it| it.number != next) || bytes != left.min(PAGE_PAYLOAD_BYTES) {
                 return false;
@@ -311,7 +315,7 @@ impl Shard {
             return None;
         }
         let page = PageKey::parse(key)?;
-        let record = self.objects.table.owner_of(&(namespace, page.anchor, page.version))?;
+        let record = self.objects.table.owner_of(&PutId::of_page(namespace, &page))?;
         let is_needed = record.extras.parts.is_some() && record.state() != Some(UploadState::Uploaded);
         (is_needed && page.number < PART_PAGES_START).then_some(&record.id)
     }

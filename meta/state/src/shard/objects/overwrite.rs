@@ -6,7 +6,10 @@
 //! Keeps *Overwritten stays overwritten*: no request of an earlier version can take effect after a later commit.
 
 use super::{Detail, LeaseId, Leases, ObjectId, ObjectRecord, ObjectRefusal, OriginRules, Seen, sessions::Session};
-use crate::{Feature, shard::Shard};
+use crate::{
+    Feature,
+    shard::{Shard, durable::PutId},
+};
 use quarry_wire::{
     object::{UploadMode, UploadState},
     version::{HybridClock, Version},
@@ -146,8 +149,8 @@ impl Shard {
     /// Turns `Found` into `Version` in the open sessions of the key of `id`, whose record was just removed. What their
     /// HEAD found in the origin is outdated, so they must not succeed on a key without a record.
     pub(super) fn void_found(&mut self, id: &ObjectId) {
-        let (namespace, anchor, _) = id.put();
-        let sessions = self.objects.sessions.by_put().range((namespace, anchor, Version::default())..);
+        let first = PutId { version: Version::default(), ..id.put() };
+        let sessions = self.objects.sessions.by_put().range(first..);
         let void = |session: &Session| {
             if session.id.key != id.key {
                 return None;
@@ -158,7 +161,7 @@ impl Shard {
             session.extra.overwrite = Some(Overwrite { condition: Condition::Version(version), ..overwrite });
             Some(session)
         };
-        let near = sessions.take_while(|(put, _)| (put.0, put.1) == (namespace, anchor));
+        let near = sessions.take_while(|(put, _)| put.namespace == first.namespace && put.anchor == first.anchor);
         for session in near.filter_map(|(_, session)| void(session)).collect::<Vec<_>>() {
             self.objects.sessions.insert(session);
         }

@@ -1,7 +1,10 @@
 //! Queries about objects. Each one reads an index, so its cost depends on its result and not on the shard's size.
 
 use super::{ObjectId, ObjectRecord, ObjectTerms, Overwrite, table::lowest_key};
-use crate::shard::{Shard, durable::Located};
+use crate::shard::{
+    Shard,
+    durable::{Located, PutId},
+};
 use quarry_wire::{
     ids::{NamespaceId, NodeId, Ordinal},
     key::Key,
@@ -147,7 +150,7 @@ impl Shard {
         // After each lost page, skip the remaining pages of its object.
         let pages =
             std::iter::successors(next(lowest_key()), move |page| next(PageKey { number: u32::MAX, ..*page }.to_key()));
-        pages.filter_map(move |page| self.objects.table.owner_of(&(namespace, page.anchor, page.version)))
+        pages.filter_map(move |page| self.objects.table.owner_of(&PutId::of_page(namespace, &page)))
     }
 
     /// Finds the object's lowest-numbered page without a copy, and returns its index in the object.

@@ -16,8 +16,8 @@ use crate::{
     ordered::{Map, Set},
     requests::{RequestId, RequestRefusal},
     shard::{
-        CommitEntry, CommitRefusal, Shard,
-        durable::{PutId, Terms, Value, ValueKey},
+        CommitEntry, CommitRefusal, Shard, ValueKey,
+        durable::{PutId, Terms, Value},
     },
 };
 use quarry_wire::{
@@ -203,7 +203,7 @@ impl Shard {
         if !is_unheld || !(1..=room.end - room.start).contains(&entry.payload_bytes) {
             return Err(CommitRefusal::Purpose);
         }
-        let session = self.objects.sessions.by_put.get(&(grant.namespace, page.anchor, page.version));
+        let session = self.objects.sessions.by_put.get(&PutId::of_page(grant.namespace, &page));
         if session.is_some_and(|it| it.extra.multipart != is_of_part) {
             return Err(CommitRefusal::Purpose);
         }
@@ -329,7 +329,7 @@ impl Shard {
         let mut next = 0;
         let mut sum = Checksum::default();
         let mut quota_bytes = 0;
-        for ((_, key), page) in self.chosen_pages(id, table) {
+        for (ValueKey { key, .. }, page) in self.chosen_pages(id, table) {
             let number = PageKey::parse(key).map_or(next, |page| page.number);
             let bytes = layout.page(next);
             if number != layout.number(next)

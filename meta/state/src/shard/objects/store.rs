@@ -93,6 +93,6 @@ impl Objects {
 
 impl ObjectId {
     pub(super) fn put(&self) -> PutId {
-        (self.namespace, self.key.anchor(), self.version)
+        PutId { namespace: self.namespace, anchor: self.key.anchor(), version: self.version }
     }
 }

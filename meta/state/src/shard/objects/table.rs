@@ -72,7 +72,7 @@ impl Table {
 
     /// The manifest that has the pages of `put`.
     pub(super) fn owner_of(&self, put: &PutId) -> Option<&Arc<ObjectRecord>> {
-        self.records.get(&(put.0, self.owners.get(put)?.clone()))
+        self.records.get(&(put.namespace, self.owners.get(put)?.clone()))
     }
 
     pub(super) fn next_hold_end(&self) -> Option<(LogTime, &ObjectRecord)> {

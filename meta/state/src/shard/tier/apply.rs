@@ -7,8 +7,7 @@ use super::{DiskReport, Entry, Place, TierCommand, is_marker};
 use crate::{
     Feature,
     shard::{
-        CommitEntry, CommitOutcome, CommitRefusal, Committed, Shard, ShardOutcome, durable::ValueKey,
-        writes::grants::Slot,
+        CommitEntry, CommitOutcome, CommitRefusal, Committed, Shard, ShardOutcome, ValueKey, writes::grants::Slot,
     },
 };
 use quarry_wire::{
@@ -113,7 +112,7 @@ impl Shard {
             let place = Place { node, position: *position };
             let record = &slab.records[slot];
             let entry = Entry { version: record.version, content: record.content(), place: Some(place) };
-            self.tier.insert((slab.grant.namespace, record.key.clone()), entry);
+            self.tier.insert(ValueKey::new(slab.grant.namespace, record.key.clone()), entry);
             if self.tier.entries.len() > DISK_VALUES_MAX {
                 let oldest = self.tier.places_of(node).next();
                 if let Some(place) = oldest {
@@ -126,7 +125,7 @@ impl Shard {
     /// Drops the entry of a key that `put` has just replaced. A marker gets a new one at once.
     pub(in crate::shard) fn supersede_on_disk(&mut self, key: &ValueKey, put: &CommitEntry) {
         self.tier.remove(key);
-        if !self.tier.disks.is_empty() && is_marker(&key.1) && !self.is_durable(key.0) {
+        if !self.tier.disks.is_empty() && is_marker(&key.key) && !self.is_durable(key.namespace) {
             self.enter_marker(key.clone(), put.version, put.content());
         }
     }
@@ -139,7 +138,7 @@ impl Shard {
         });
         for it in Vec::from_iter(markers.filter_map(|(namespace, key)| self.resolve(namespace, key))) {
             let content = Content { kind: it.kind, payload_bytes: it.payload_bytes, payload_crc: it.payload_crc };
-            self.enter_marker((it.namespace, it.key), it.version, content);
+            self.enter_marker(ValueKey::new(it.namespace, it.key), it.version, content);
         }
     }
 
@@ -157,7 +156,7 @@ impl Shard {
         entry: &CommitEntry,
         valid_copies: usize,
     ) -> CommitOutcome {
-        let key = (namespace, entry.key.clone());
+        let key = ValueKey::new(namespace, entry.key.clone());
         if !self.tier.entries.get(&key).is_some_and(|it| it.version == entry.version && it.content == entry.content()) {
             return Err(CommitRefusal::NotCurrent { current: self.version(namespace, &entry.key) });
         }

@@ -5,7 +5,7 @@
 use super::DiskReport;
 use crate::{
     ordered::Map,
-    shard::{durable::ValueKey, memory::holdings::Memory},
+    shard::{ValueKey, memory::holdings::Memory},
 };
 use quarry_wire::{
     ids::{NodeId, RegionId, RegionIndex},
@@ -146,7 +146,7 @@ impl Tier {
     pub(super) fn lose(&mut self, place: Place) -> Option<ValueKey> {
         let key = self.places.get(&place)?.clone();
         let entry = self.remove(&key)?;
-        if is_marker(&key.1) {
+        if is_marker(&key.key) {
             self.entries.insert(key.clone(), Entry { place: None, ..entry });
         }
         Some(key)

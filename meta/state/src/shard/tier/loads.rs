@@ -8,7 +8,7 @@
 
 use super::{Tier, TierCommand};
 use crate::shard::{
-    CommitEntry, Mode, MoveRequest, Shard, ShardCommand,
+    CommitEntry, Mode, MoveRequest, Shard, ShardCommand, ValueKey,
     copies::moves::most_slots_in,
     durable::{LoadLimits, size_class},
     memory::{holdings::Memory, placer::Placer},
@@ -100,7 +100,7 @@ impl<'a> LoadPlanner<'a> {
     /// Implements [`Shard::loadable`].
     fn loadable(&self, namespace: NamespaceId, key: &Key) -> Option<Loadable> {
         let key_bytes = key.as_bytes().len();
-        let key = (namespace, key.clone());
+        let key = ValueKey::new(namespace, key.clone());
         let entry = self.tier.entries.get(&key)?;
         if self.values.contains_key(&key) {
             return None;
@@ -132,7 +132,8 @@ impl<'a> LoadPlanner<'a> {
             let Some((slots, holder)) = placed else { continue };
             let Some(disk) = self.tier.disk_of(node) else { continue };
 
-            let entry_of = |key: &&Key| Some((*self.tier.entries.get(&(namespace, (*key).clone()))?, (*key).clone()));
+            let entry_of =
+                |key: &&Key| Some((*self.tier.entries.get(&ValueKey::new(namespace, (*key).clone()))?, (*key).clone()));
             let mut disk_entries = Vec::from_iter(keys.iter().take(slots.0 as usize).filter_map(entry_of));
             // The slots follow the order on disk, so that the node reads in one direction.
             disk_entries.sort_by_key(|(entry, _)| entry.place);

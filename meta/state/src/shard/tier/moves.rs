@@ -4,7 +4,7 @@
 //! has the target copy the frames, and proposes their new positions.
 
 use super::{Entry, Place, SpillTarget, SpillTargets, Tier};
-use crate::shard::{Shard, plan::score, policies::Policies};
+use crate::shard::{Shard, ValueKey, plan::score, policies::Policies};
 use quarry_wire::{frame::FrameHeader, ids::NodeId, limits::COMMAND_BYTES_MAX, page::Content};
 use serde::{Deserialize, Serialize};
 
@@ -98,7 +98,7 @@ impl Tier {
         }
         let position = place.position;
         let Entry { version, content: Content { kind, payload_bytes, payload_crc }, .. } = *self.entries.get(value)?;
-        let (namespace, key) = value.clone();
+        let ValueKey { namespace, key } = value.clone();
         Some(DiskFrame { position, header: FrameHeader { namespace, key, version, kind, payload_bytes, payload_crc } })
     }
 

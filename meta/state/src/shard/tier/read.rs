@@ -6,7 +6,7 @@
 use super::{DiskReport, DiskUsage, Entry, Place, Tier, TierCommand, is_marker};
 use crate::{
     Feature, Invariant, Violation,
-    shard::{Shard, durable::ValueKey},
+    shard::{Shard, ValueKey},
 };
 use quarry_wire::ids::NodeId;
 
@@ -23,7 +23,7 @@ impl Shard {
     /// draining: no client can read the value then, so writers must be able to create the key again.
     pub(in crate::shard) fn on_disk(&self, key: &ValueKey) -> Option<&Entry> {
         let entry = self.tier.entries.get(key)?;
-        if is_marker(&key.1) || self.tier.readable_place(&self.memory, entry).is_some() { Some(entry) } else { None }
+        if is_marker(&key.key) || self.tier.readable_place(&self.memory, entry).is_some() { Some(entry) } else { None }
     }
 
     /// Whether values can be written to the disk of `node`, and loaded into its memory.
@@ -59,7 +59,7 @@ impl Shard {
     #[must_use]
     pub fn only_on_disk(&self, node: NodeId) -> u64 {
         let places = self.tier.places.range(Place { node, position: 0 }..=Place { node, position: u64::MAX });
-        places.filter(|(_, key)| !self.values.contains_key(key) && !is_marker(&key.1)).count() as u64
+        places.filter(|(_, key)| !self.values.contains_key(key) && !is_marker(&key.key)).count() as u64
     }
 
     /// *Deleted stays deleted*: a key has the same version on disk as in memory.
@@ -71,10 +71,11 @@ impl Shard {
         Violation::unless(is_versioned && is_counted, Invariant::IndexAgrees, || "invalid places on disk".to_owned())?;
         for (key, entry) in entries {
             let is_placed = |place: Place| disks.contains_key(&place.node) && places.get(&place) == Some(key);
-            let is_valid = entry.place.map_or_else(|| is_marker(&key.1), is_placed) && !self.is_durable(key.0);
-            Violation::unless(is_valid, Invariant::IndexAgrees, || format!("{} has an invalid entry", key.1))?;
-            let is_current = self.version(key.0, &key.1).is_none_or(|version| version == entry.version);
-            Violation::unless(is_current, Invariant::IndexAgrees, || format!("{} is outdated on disk", key.1))?;
+            let is_valid =
+                entry.place.map_or_else(|| is_marker(&key.key), is_placed) && !self.is_durable(key.namespace);
+            Violation::unless(is_valid, Invariant::IndexAgrees, || format!("{} has an invalid entry", key.key))?;
+            let is_current = self.version(key.namespace, &key.key).is_none_or(|version| version == entry.version);
+            Violation::unless(is_current, Invariant::IndexAgrees, || format!("{} is outdated on disk", key.key))?;
         }
         Ok(())
     }

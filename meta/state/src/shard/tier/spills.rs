@@ -12,7 +12,7 @@ use crate::{
     directory::Namespace,
     ordered::Map,
     shard::{
-        Shard,
+        Shard, ValueKey,
         memory::holdings::Memory,
         policies::Policies,
         writes::{
@@ -224,7 +224,7 @@ impl<'a> SpillPlanner<'a> {
 
     /// Why the value in `record` should be written to disk, or `None` if it needs no write.
     fn writing_of(self, slab: &Slab, record: &Record, targets: &SpillTargets) -> Option<Writing> {
-        let entry = self.tier.entries.get(&(slab.grant.namespace, record.key.clone()));
+        let entry = self.tier.entries.get(&ValueKey::new(slab.grant.namespace, record.key.clone()));
         let Some(Place { node, position }) = entry.and_then(|entry| entry.place) else {
             // The value has no copy on disk. The shard remembers only per slab that a ring has overwritten a copy, so
             // all such values of a marked slab count as rewrites.

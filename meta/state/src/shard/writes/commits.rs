@@ -15,7 +15,10 @@ use super::{
 };
 use crate::{
     cow_arc::CowArc,
-    shard::{Attested, CommitEntry, CommitOutcome, CommitRefusal, Committed, Covers, Mode, Publish, Shard, ValueRef},
+    shard::{
+        Attested, CommitEntry, CommitOutcome, CommitRefusal, Committed, Covers, Mode, Publish, Shard, ValueKey,
+        ValueRef,
+    },
 };
 use quarry_wire::{
     attestation::{Attestation, AttestationBatch, Placement},
@@ -182,7 +185,7 @@ impl Shard {
         let outcome = self.validate_commit(id, entry, valid_copies.len());
         let slab = self.slabs.get_mut(&id).expect("the entry was looked up above");
         slab.records.insert(Record::of(entry, outcome));
-        let value = (slab.grant.namespace, entry.key.clone());
+        let value = ValueKey::new(slab.grant.namespace, entry.key.clone());
         let holders = slab.slots.len();
         let purpose = slab.grant.purpose;
         if outcome == Ok(Committed::Applied) {
@@ -277,7 +280,7 @@ impl Shard {
         let here = ValueRef::new(id, entry.slot);
         let valid_copies = self.valid_copies(id, index, entry, accepted);
         self.join_pages(id, entry, valid_copies.iter().map(|(holder, ..)| *holder));
-        if self.values.get(&(namespace, entry.key.clone())) == Some(&here) {
+        if self.values.get(&ValueKey::new(namespace, entry.key.clone())) == Some(&here) {
             self.make_copies(id, entry.slot, &valid_copies);
         }
     }

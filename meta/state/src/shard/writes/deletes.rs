@@ -4,7 +4,7 @@
 
 use crate::{
     requests::{RequestId, RequestRefusal},
-    shard::{DeleteKey, DeleteRefusal, Deleted, RequestOutcome, Shard},
+    shard::{DeleteKey, DeleteRefusal, Deleted, RequestOutcome, Shard, ValueKey},
 };
 use quarry_wire::ids::NamespaceId;
 
@@ -40,12 +40,12 @@ impl Shard {
         }
         // `version` ignores a value whose disk is unusable now. It must be deleted too, or it would return with the
         // disk.
-        let on_disk = || Some(self.tier.entries.get(&(namespace, target.key.clone()))?.version);
+        let on_disk = || Some(self.tier.entries.get(&ValueKey::new(namespace, target.key.clone()))?.version);
         let version = self.version(namespace, &target.key).or_else(on_disk).ok_or(DeleteRefusal::NotFound)?;
         if let Some(expected) = target.expected.filter(|expected| *expected != version) {
             return Err(DeleteRefusal::CompareFailed { expected, current: version });
         }
-        self.remove_value(&(namespace, target.key.clone()));
+        self.remove_value(&ValueKey::new(namespace, target.key.clone()));
         Ok(Deleted { version })
     }
 }
