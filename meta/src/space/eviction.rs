@@ -222,7 +222,9 @@ impl Evictor {
             victims = select_victims(&incoming);
         }
         // A slab that is about to be spilled stays a little longer, and the disk tier is told to hurry.
-        victims.retain(|victim| !shard.tier.grace.lock().postpone_eviction(&state, victim.grant.sequence, pace.now));
+        victims.retain(|victim| {
+            !shard.tier.grace.lock().postpone_eviction(state.spill_planner(), victim.grant.sequence, pace.now)
+        });
         // Home sets use the age of each node's victims. Those evicted for a quota say nothing about a node's memory.
         let slabs = victims.iter().filter_map(|victim| Some((state.grant_of(victim.grant)?, victim.last_used)));
         let for_memory = slabs.filter(|(grant, _)| !recent.at_quota.contains_key(&grant.namespace));

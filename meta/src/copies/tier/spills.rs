@@ -110,7 +110,7 @@ impl TierJobs {
             used > shard.leases.inherited().last_used && used.after(IN_USE) > log_now
         };
         let rooms = shard.hosted.read(|state| {
-            backlog.follow(state, &targets, log_now, in_use);
+            backlog.follow(state.spill_planner(), &targets, log_now, in_use);
             state.room()
         });
         let memory_of = |node: NodeId| rooms.get(&node).map_or(0, |room| room.lent);
@@ -125,7 +125,9 @@ impl TierJobs {
             if stop_id(status).is_some() && targets.contains_key(node) && !backlog.is_stopping(*node) {
                 self.queue_hottest(backlog, &targets, *node, status.size_bytes);
             }
-            let job = shard.hosted.read(|state| backlog.take(state, &targets, *node, memory_of(*node), log_now));
+            let job = shard
+                .hosted
+                .read(|state| backlog.take(state.spill_planner(), &targets, *node, memory_of(*node), log_now));
             if !job.is_empty() {
                 let this = Arc::clone(self);
                 let node = *node;
@@ -147,7 +149,8 @@ impl TierJobs {
         let state = shard.hosted.frozen();
         let mut order = Vec::from_iter(state.slabs_of(node));
         order.sort_by_cached_key(|slab| Reverse(state.first_use(*slab).max(shard.leases.of(*slab).last_used)));
-        backlog.stop(&state, targets, node, &order, size_bytes / 4 * 3 / u64::from(self.context.groups.shard_count()));
+        let bytes_max = size_bytes / 4 * 3 / u64::from(self.context.groups.shard_count());
+        backlog.stop(state.spill_planner(), targets, node, &order, bytes_max);
     }
 
     /// Has `node` write the job's frames to its ring, and records their positions in the shard. Returns the frames that

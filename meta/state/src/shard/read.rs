@@ -336,12 +336,6 @@ impl Shard {
         self.slabs.get(&slab.sequence).map(|slab| &slab.grant)
     }
 
-    /// The slabs that follow `after` in the order of their grants, each with its number of slots.
-    pub fn slabs_after(&self, after: Option<Ordinal>) -> impl Iterator<Item = (Ordinal, u32)> {
-        let range = (after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
-        self.slabs.range(range).map(|(id, slab)| (*id, slab.grant.slots.0))
-    }
-
     /// The slabs that have slots on `node`.
     pub fn slabs_of(&self, node: NodeId) -> impl Iterator<Item = Ordinal> {
         self.occupancy.slabs_on(node)

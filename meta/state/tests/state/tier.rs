@@ -58,7 +58,8 @@ impl Tiered {
     /// The command that follows once the node has written the slab.
     fn spill(&mut self, grant: &Grant) -> TierCommand {
         let targets = SpillTargets::from([(NODE, SpillTarget { frame_bytes_max: 1 << 20, ..Default::default() })]);
-        let slots = self.bench.shard.frames_to_spill(grant.id, NODE, &targets, Writing::First).map(|frame| frame.slot);
+        let planner = self.bench.shard.spill_planner();
+        let slots = planner.frames_to_spill(grant.id, NODE, &targets, Writing::First).map(|frame| frame.slot);
         let frames: Vec<(SlotIndex, u64)> = slots.zip(self.head..).collect();
         self.head += frames.len() as u64;
         TierCommand::Spilled { node: NODE, disk: self.disk.id.unwrap(), slabs: vec![(grant.id, frames)] }
@@ -90,8 +91,8 @@ impl Tiered {
         let targets =
             SpillTargets::from([(NODE, SpillTarget { stale_before, frame_bytes_max: 1 << 20, ..Default::default() })]);
         let (now, before) = (LogTime(self.bench.at), self.head);
-        backlog.follow(&self.bench.shard, &targets, now, |_| true);
-        for (grant, frames) in backlog.take(&self.bench.shard, &targets, NODE, 0, now) {
+        backlog.follow(self.bench.shard.spill_planner(), &targets, now, |_| true);
+        for (grant, frames) in backlog.take(self.bench.shard.spill_planner(), &targets, NODE, 0, now) {
             let placed = frames.iter().map(|frame| frame.slot).zip(self.head..).collect();
             self.apply(TierCommand::Spilled { node: NODE, disk: 1, slabs: vec![(grant, placed)] });
             self.head += frames.len() as u64;
@@ -116,7 +117,7 @@ fn eviction_spares_an_unwritten_slab_for_a_second_unless_its_disk_has_fallen_beh
     it.apply(spilled);
     let after = |millis| LogTime(it.bench.at + millis);
     let postpones = |grace: &mut WriteGrace, slab: &Grant, millis| {
-        grace.postpone_eviction(&it.bench.shard, slab.id.sequence, after(millis))
+        grace.postpone_eviction(it.bench.shard.spill_planner(), slab.id.sequence, after(millis))
     };
     assert!(!postpones(&mut grace, &unwritten, 0), "no disk keeps up");
 

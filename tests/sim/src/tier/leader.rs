@@ -87,14 +87,18 @@ struct Spills {
 impl Spills {
     /// Plans one job per idle node. Every slab counts as in use and as due.
     fn plan(&mut self, state: &Shard, targets: &SpillTargets, mutant: Option<Mutant>) -> Vec<(NodeId, SpillJob)> {
-        self.backlog.follow(state, targets, state.log_time(), |_| true);
+        let planner = state.spill_planner();
+        self.backlog.follow(planner, targets, state.log_time(), |_| true);
         let idle = targets.keys().copied().filter(|node| !self.busy.contains(node));
         let mut jobs =
-            Vec::from_iter(idle.map(|node| (node, self.backlog.take(state, targets, node, 0, state.log_time()))));
+            Vec::from_iter(idle.map(|node| (node, self.backlog.take(planner, targets, node, 0, state.log_time()))));
         if mutant == Some(Mutant::UnboundedRewrites) {
             for (node, job) in &mut jobs {
-                for slab in state.slabs_of(*node).filter_map(|id| state.unspilled(id, targets, Writing::Again)) {
-                    job.push((slab.grant, state.frames_to_spill(slab.grant, *node, targets, Writing::Again).collect()));
+                for slab in state.slabs_of(*node).filter_map(|id| planner.unspilled(id, targets, Writing::Again)) {
+                    job.push((
+                        slab.grant,
+                        planner.frames_to_spill(slab.grant, *node, targets, Writing::Again).collect(),
+                    ));
                 }
             }
         }
@@ -112,8 +116,9 @@ impl Spills {
 /// Draws the slabs to evict. Eviction does not wait for a spill, and sometimes overtakes it.
 fn victims(state: &Shard, targets: &SpillTargets) -> Vec<GrantId> {
     let mut victims = Vec::new();
-    for (sequence, _) in state.slabs_after(None) {
-        if sim::chance(if state.unspilled(sequence, targets, Writing::First).is_some() { 50 } else { 200 }) {
+    let planner = state.spill_planner();
+    for (sequence, _) in planner.slabs_after(None) {
+        if sim::chance(if planner.unspilled(sequence, targets, Writing::First).is_some() { 50 } else { 200 }) {
             victims.push(GrantId { shard: state.id(), sequence });
         }
     }

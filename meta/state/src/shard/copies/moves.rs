@@ -16,6 +16,7 @@ use crate::{
     shard::{
         CommitEntry, CommitOutcome, CommitRefusal, Committed, GrantRefusal, Mode, MoveRequest, Proposed, Resolved,
         ResolvedCopy, Shard, ShardCommand, SlotRef, ValueKey, ValueRef,
+        eviction::view::SlabView,
         memory::index::NodeSpace,
         writes::grants::{Slab, Slot},
     },
@@ -215,47 +216,54 @@ impl Shard {
     /// only some extents compete.
     #[must_use]
     pub fn sparse_extent(&self, request: &CompactionRequest) -> Option<Sparse> {
-        let CompactionRequest { wanted, reclaim_nodes, avoid, stuck, draining_extents } = request;
-        let mut candidates: BTreeSet<(u64, ExtentId)> = BTreeSet::new();
-        for (node, space) in self.memory.index.nodes().filter(|(node, _)| !avoid.contains(node)) {
-            if !needs_extent(space, *wanted, reclaim_nodes.contains(&node)) {
-                continue;
-            }
-            let excluded_free: u64 =
-                self.memory.indexed_among(node, draining_extents).map(|held| held.free.total()).sum();
-            // The extents with the longest free ranges are likely the emptiest. The lowest-numbered ones compete too,
-            // which on a small node are all.
-            let emptiest = space.longest_ranges().take(SPARSE_CHOICES / 2).map(|range| range.at.extent);
-            let first = self.memory.extents.range(extents_of(node)).take(SPARSE_CHOICES / 2).map(|(extent, _)| *extent);
-            for extent in emptiest.chain(first).filter(|extent| self.memory.is_up(*extent) && !stuck.contains(extent)) {
-                let held = &self.memory.extents[&extent];
-                let own_free = if draining_extents.contains(&extent) { 0 } else { held.free.total() };
-                let live = held.live_bytes();
-                if live > 0 && space.totals.free - excluded_free - own_free >= live {
-                    candidates.insert((live, extent));
-                }
-            }
-        }
-        let written: BTreeSet<ExtentId> =
-            self.live_slabs().flat_map(|slab| slab.grant.holders.iter().map(Slab::extent)).collect();
-        let mut movable = candidates.into_iter().filter(|(_, extent)| !written.contains(extent)).take(SPARSE_CHOICES);
-        movable.find_map(|(live_bytes, extent)| Some(Sparse { extent, live_bytes, values: self.movable_in(extent)? }))
+        sparse_extent(&self.slab_view(), self.live_slabs(), request)
     }
+}
 
-    /// The values with a copy in `extent`, or `None` if a slab there has a pinned value.
-    fn movable_in(&self, extent: ExtentId) -> Option<Vec<SlotRef>> {
-        let mut values = Vec::new();
-        for slab in self.occupancy.slabs_in(extent.region).map(|id| &self.slabs[&id]) {
-            let Some(holder) = slab.grant.holders.iter().position(|it| Slab::extent(it) == extent) else { continue };
-            if self.pins.holds_slab(slab.grant.id.sequence) {
-                return None;
-            }
-            let copies = (0..).map(SlotIndex).zip(&slab.slots[holder]);
-            let current = copies.filter(|(_, slot)| matches!(slot, Slot::Committed { .. }));
-            values.extend(current.map(|(slot, _)| SlotRef { grant: slab.grant.id, slot }));
+/// Implements [`Shard::sparse_extent`]. `live_slabs` are those whose grants are open or sealed.
+fn sparse_extent<'a>(
+    view: &SlabView<'_>,
+    live_slabs: impl Iterator<Item = &'a Slab>,
+    request: &CompactionRequest,
+) -> Option<Sparse> {
+    let CompactionRequest { wanted, reclaim_nodes, avoid, stuck, draining_extents } = request;
+    let mut candidates: BTreeSet<(u64, ExtentId)> = BTreeSet::new();
+    for (node, space) in view.memory.index.nodes().filter(|(node, _)| !avoid.contains(node)) {
+        if !needs_extent(space, *wanted, reclaim_nodes.contains(&node)) {
+            continue;
         }
-        Some(values)
+        let excluded_free: u64 = view.memory.indexed_among(node, draining_extents).map(|held| held.free.total()).sum();
+        // The extents with the longest free ranges are likely the emptiest. The lowest-numbered ones compete too,
+        // which on a small node are all.
+        let emptiest = space.longest_ranges().take(SPARSE_CHOICES / 2).map(|range| range.at.extent);
+        let first = view.memory.extents.range(extents_of(node)).take(SPARSE_CHOICES / 2).map(|(extent, _)| *extent);
+        for extent in emptiest.chain(first).filter(|extent| view.memory.is_up(*extent) && !stuck.contains(extent)) {
+            let held = &view.memory.extents[&extent];
+            let own_free = if draining_extents.contains(&extent) { 0 } else { held.free.total() };
+            let live = held.live_bytes();
+            if live > 0 && space.totals.free - excluded_free - own_free >= live {
+                candidates.insert((live, extent));
+            }
+        }
     }
+    let written: BTreeSet<ExtentId> = live_slabs.flat_map(|slab| slab.grant.holders.iter().map(Slab::extent)).collect();
+    let mut movable = candidates.into_iter().filter(|(_, extent)| !written.contains(extent)).take(SPARSE_CHOICES);
+    movable.find_map(|(live_bytes, extent)| Some(Sparse { extent, live_bytes, values: movable_in(view, extent)? }))
+}
+
+/// The values with a copy in `extent`, or `None` if a slab there has a pinned value.
+fn movable_in(view: &SlabView<'_>, extent: ExtentId) -> Option<Vec<SlotRef>> {
+    let mut values = Vec::new();
+    for slab in view.occupancy.slabs_in(extent.region).map(|id| &view.slabs[&id]) {
+        let Some(holder) = slab.grant.holders.iter().position(|it| Slab::extent(it) == extent) else { continue };
+        if view.pins.holds_slab(slab.grant.id.sequence) {
+            return None;
+        }
+        let copies = (0..).map(SlotIndex).zip(&slab.slots[holder]);
+        let current = copies.filter(|(_, slot)| matches!(slot, Slot::Committed { .. }));
+        values.extend(current.map(|(slot, _)| SlotRef { grant: slab.grant.id, slot }));
+    }
+    Some(values)
 }
 
 /// Whether compaction should empty an extent of this node. It need not if one is *reclaimable*: without live bytes.

@@ -13,6 +13,7 @@
 use super::{
     PlannedRepair, Report,
     catalog::{Spread, key_of, record_bytes},
+    view::JournalView,
 };
 use crate::{
     Feature,
@@ -113,9 +114,38 @@ impl Shard {
     /// Plans this shard's part of the moves that even out the journals. Scans the values only if some can move.
     #[must_use]
     pub fn plan_page_moves(&self, limits: &BalanceLimits) -> Vec<PlannedRepair> {
+        if !self.supports(Feature::PageMoves) {
+            return Vec::new();
+        }
+        self.journal_view().plan_page_moves(limits, u64::from(self.settings.shards))
+    }
+
+    /// Carries out the moves that are still safe. The report itself decides about the other pages.
+    pub(in crate::shard) fn move_pages(&mut self, moved: &MovedPages) {
+        let target = moved.node;
+        if !self.is_next_report(target, moved.incarnation, moved.sequence) {
+            return;
+        }
+        for (source, pages) in &moved.pages {
+            for Page { name, content } in pages {
+                let Some(value) = self.value_of(name).filter(|value| value.content == *content) else { continue };
+                if self.is_ordered(target, name) || !self.journal_view().may_move(&value.spread(), *source, target) {
+                    continue;
+                }
+                let old = value.page(&key_of(name), value.copy_on(*source).expect("the source's copy counts"));
+                self.list_page(target, name);
+                self.order_forget(*source, old.name);
+            }
+        }
+    }
+}
+
+impl JournalView<'_> {
+    /// Implements [`Shard::plan_page_moves`].
+    fn plan_page_moves(&self, limits: &BalanceLimits, shard_count: u64) -> Vec<PlannedRepair> {
         let mut journals = limits.journals.clone();
-        journals.retain(|node, _| self.is_recovered(*node) && !self.is_drained(*node));
-        if !self.supports(Feature::PageMoves) || !is_uneven(&journals) {
+        journals.retain(|node, _| self.is_recovered(*node) && !self.memory.is_drained(*node));
+        if !is_uneven(&journals) {
             return Vec::new();
         }
         let spreads = self.durable.catalog.spreads().map(|(spread, _)| spread);
@@ -125,7 +155,7 @@ impl Shard {
         for (key, value) in self.durable.catalog.values().iter().take_while(|_| !movable.is_empty()) {
             // The other shards see the same journals, and move as much at the same time.
             let bytes = record_bytes(key, value);
-            let of_all_shards = bytes * u64::from(self.settings.shards);
+            let of_all_shards = bytes * shard_count;
             let route = movable.get(&value.spread()).and_then(|spread| self.route(spread, of_all_shards, &journals));
             let Some((source, target)) = route else { continue };
             let page = value.page(key, value.copy_on(source).expect("a route starts at a holder"));
@@ -165,27 +195,8 @@ impl Shard {
             && counted().any(|node| node == source)
             && spread.copies.iter().all(|(node, _)| *node != target)
             && !self.is_evacuating(target)
-            && !self.has_lost_history()
+            && !self.has_lost_history
             && self.memory.shared_by(target, staying()) <= self.memory.shared_by(source, staying())
-    }
-
-    /// Carries out the moves that are still safe. The report itself decides about the other pages.
-    pub(in crate::shard) fn move_pages(&mut self, moved: &MovedPages) {
-        let target = moved.node;
-        if !self.is_next_report(target, moved.incarnation, moved.sequence) {
-            return;
-        }
-        for (source, pages) in &moved.pages {
-            for Page { name, content } in pages {
-                let Some(value) = self.value_of(name).filter(|value| value.content == *content) else { continue };
-                if self.is_ordered(target, name) || !self.may_move(&value.spread(), *source, target) {
-                    continue;
-                }
-                let old = value.page(&key_of(name), value.copy_on(*source).expect("the source's copy counts"));
-                self.list_page(target, name);
-                self.order_forget(*source, old.name);
-            }
-        }
     }
 }
 

@@ -7,6 +7,7 @@
 use super::{
     DurableCommand,
     catalog::{ListedCopy, key_of},
+    view::JournalView,
 };
 use crate::{directory::Standing, ordered::Map, shard::Shard};
 use quarry_wire::{
@@ -43,6 +44,34 @@ pub(super) enum Inventory {
     Done,
 }
 
+impl JournalView<'_> {
+    /// Implements [`Shard::journal_incarnation`].
+    pub(super) fn journal_incarnation(&self, node: NodeId) -> Option<Incarnation> {
+        let first = self.memory.regions.get(&RegionId { node, index: RegionIndex(0) })?;
+        first.up.then_some(first.incarnation)
+    }
+
+    /// Implements [`Shard::is_recovered`].
+    pub(super) fn is_recovered(&self, node: NodeId) -> bool {
+        self.durable.holders.get(&node).is_some_and(|it| Some(it.recovered_in) == self.journal_incarnation(node))
+    }
+
+    /// Implements [`Shard::is_evacuating`].
+    pub(super) fn is_evacuating(&self, node: NodeId) -> bool {
+        self.durable.holders.get(&node).is_some_and(|holder| holder.evacuating || holder.faulty)
+    }
+
+    pub(super) fn is_confirmed(&self, node: NodeId, round: u32) -> bool {
+        self.journal_incarnation(node).is_some()
+            && self.durable.holders.get(&node).is_some_and(|holder| round >= holder.first_round)
+    }
+
+    /// Whether a copy counts towards its value's wanted number.
+    pub(super) fn is_counted(&self, node: NodeId, round: u32) -> bool {
+        self.is_confirmed(node, round) && !self.is_evacuating(node)
+    }
+}
+
 impl Shard {
     pub(super) fn holder_mut(&mut self, node: NodeId) -> &mut Holder {
         self.durable.holders.entry(node).or_default()
@@ -55,14 +84,13 @@ impl Shard {
     /// The incarnation of the node's first region, which stands for its journal; `None` if the region is down.
     #[must_use]
     pub fn journal_incarnation(&self, node: NodeId) -> Option<Incarnation> {
-        let first = self.memory.regions.get(&RegionId { node, index: RegionIndex(0) })?;
-        first.up.then_some(first.incarnation)
+        self.journal_view().journal_incarnation(node)
     }
 
     /// Whether `node` is up and has finished an inventory in its current incarnation.
     #[must_use]
     pub fn is_recovered(&self, node: NodeId) -> bool {
-        self.durable.holders.get(&node).is_some_and(|it| Some(it.recovered_in) == self.journal_incarnation(node))
+        self.journal_view().is_recovered(node)
     }
 
     /// Whether `node` must begin an inventory.
@@ -74,7 +102,7 @@ impl Shard {
     /// Whether repair is replacing the copies on `node`.
     #[must_use]
     pub fn is_evacuating(&self, node: NodeId) -> bool {
-        self.durable.holders.get(&node).is_some_and(|holder| holder.evacuating || holder.faulty)
+        self.journal_view().is_evacuating(node)
     }
 
     /// The command that records whether a holder is faulty, unless the state already agrees.
@@ -97,16 +125,6 @@ impl Shard {
 
     pub(super) fn is_ordered(&self, node: NodeId, name: &PageName) -> bool {
         self.durable.holders.get(&node).is_some_and(|holder| holder.orders.contains_key(name))
-    }
-
-    pub(super) fn is_confirmed(&self, node: NodeId, round: u32) -> bool {
-        self.journal_incarnation(node).is_some()
-            && self.durable.holders.get(&node).is_some_and(|holder| round >= holder.first_round)
-    }
-
-    /// Whether a copy counts towards its value's wanted number.
-    pub(super) fn is_counted(&self, node: NodeId, round: u32) -> bool {
-        self.is_confirmed(node, round) && !self.is_evacuating(node)
     }
 
     /// A copy that `node` has confirmed in its current round.

@@ -3,10 +3,10 @@
 //! A load grant is fenced like any other. Its commit applies only if the frame is still the key's current value and
 //! has no copy in memory.
 
-use super::DurableCommand;
+use super::{DurableCommand, view::JournalView};
 use crate::shard::{
     CommitEntry, CommitOutcome, CommitRefusal, Committed, GrantRefusal, Mode, MoveRequest, Proposed, Shard,
-    ShardCommand, ValueKey, copies::moves::most_slots,
+    ShardCommand, ValueKey, copies::moves::most_slots, memory::placer::Placer, value_index::ValueIndex,
 };
 use quarry_wire::{
     grant::{Grant, Purpose},
@@ -83,7 +83,29 @@ impl Shard {
         keys: &[Key],
         limits: &LoadLimits,
     ) -> Option<PlannedLoad> {
-        let rooms = self.room();
+        let planner = LoadPlanner { journals: self.journal_view(), values: &self.values, placer: self.placer() };
+        planner.plan_load(meta, at, namespace, keys, limits)
+    }
+}
+
+/// The parts of a shard that decide a load from a journal.
+struct LoadPlanner<'a> {
+    journals: JournalView<'a>,
+    values: &'a ValueIndex,
+    placer: Placer<'a>,
+}
+
+impl LoadPlanner<'_> {
+    /// Implements [`Shard::plan_load`].
+    fn plan_load(
+        &self,
+        meta: NodeId,
+        at: LogTime,
+        namespace: NamespaceId,
+        keys: &[Key],
+        limits: &LoadLimits,
+    ) -> Option<PlannedLoad> {
+        let rooms = self.journals.memory.room();
         let room = |node: NodeId| rooms.get(&node).copied().unwrap_or_default();
         // The pages are grouped by holder and size class. Each group has the largest slot that one of them needs.
         let mut groups: BTreeMap<(NodeId, u64), (SlotSize, Vec<Page>)> = BTreeMap::new();
@@ -92,10 +114,12 @@ impl Shard {
             if self.values.contains_key(&key) {
                 continue;
             }
-            let Some(value) = self.durable.catalog.get(&key) else { continue };
+            let Some(value) = self.journals.durable.catalog.get(&key) else { continue };
             let usable = (value.copies.iter())
-                .filter(|copy| self.is_confirmed(copy.node, copy.round) && !limits.avoid.contains(&copy.node));
-            let Some(copy) = usable.max_by_key(|copy| (!self.is_drained(copy.node), room(copy.node).free)) else {
+                .filter(|copy| self.journals.is_confirmed(copy.node, copy.round) && !limits.avoid.contains(&copy.node));
+            let Some(copy) =
+                usable.max_by_key(|copy| (!self.journals.memory.is_drained(copy.node), room(copy.node).free))
+            else {
                 continue;
             };
             let size = value.slot_size(&key.key);
@@ -105,7 +129,7 @@ impl Shard {
         }
         groups.into_iter().find_map(|((node, _), (slot_size, mut pages))| {
             let most = most_slots(slot_size, pages.iter().map(|page| &page.name.key));
-            let (slots, holder) = self.placer().place_load(at, node, room(node), slot_size, most, limits)?;
+            let (slots, holder) = self.placer.place_load(at, node, room(node), slot_size, most, limits)?;
             pages.truncate(slots.0 as usize);
             let asked = MoveRequest { namespace, slot_size, slots, ttl: GRANT_TTL_MAX };
             let command = ShardCommand::Durable(DurableCommand::GrantLoad { meta, asked, holder });

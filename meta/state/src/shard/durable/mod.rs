@@ -14,6 +14,7 @@
 //! | `orphans` | pages that a restored shard does not know |
 //! | `history` | noticing that the state was rolled back |
 //! | `names` | the namespace that an orphan was written to |
+//! | `view` | the parts of a shard that the planners read |
 //! | `loads` | copying pages back into memory |
 //! | `repair` | planning new copies |
 //! | `balance` | moving copies between journals |
@@ -38,6 +39,7 @@ mod repair;
 mod reports;
 mod reshard;
 mod unuploaded;
+mod view;
 mod writes;
 
 pub use balance::{BalanceLimits, JournalUse, MovedPages};

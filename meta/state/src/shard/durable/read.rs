@@ -103,7 +103,7 @@ impl Shard {
         let describe = |copy: &ListedCopy| JournaledCopy {
             node: copy.node,
             name: value.page(&key, copy).name,
-            available: self.is_confirmed(copy.node, copy.round) && !silent.contains(&copy.node),
+            available: self.journal_view().is_confirmed(copy.node, copy.round) && !silent.contains(&copy.node),
         };
         let journaled: Vec<JournaledCopy> = value.copies.iter().map(describe).collect();
         let resident: Vec<NodeId> = self.resolve(namespace, &key.key)?.copies.iter().map(|it| it.region.node).collect();
@@ -136,7 +136,7 @@ impl Shard {
             ..Census::default()
         };
         for (Spread { wanted, copies }, count) in durable.catalog.spreads() {
-            let confirmed = copies.iter().filter(|(node, round)| self.is_confirmed(*node, *round));
+            let confirmed = copies.iter().filter(|(node, round)| self.journal_view().is_confirmed(*node, *round));
             let sound = confirmed.clone().filter(|(node, _)| !durable.holders[node].faulty).count();
             match confirmed.count() {
                 0 if copies.is_empty() => census.lost += count,
@@ -154,7 +154,10 @@ impl Shard {
         let mut held = HeldPages::default();
         for (Spread { wanted, copies }, count) in self.durable.catalog.spreads() {
             if copies.iter().any(|(holder, _)| *holder == node) {
-                let others = copies.iter().filter(|(it, round)| *it != node && self.is_counted(*it, *round)).count();
+                let others = copies
+                    .iter()
+                    .filter(|(it, round)| *it != node && self.journal_view().is_counted(*it, *round))
+                    .count();
                 held.pages += count;
                 held.needed += if others < usize::from(*wanted) { count } else { 0 };
                 held.last += if others == 0 { count } else { 0 };
@@ -180,6 +183,6 @@ impl Shard {
     }
 
     pub(in crate::shard) fn confirmed_copies(&self, value: &Value) -> usize {
-        value.copies.iter().filter(|copy| self.is_confirmed(copy.node, copy.round)).count()
+        value.copies.iter().filter(|copy| self.journal_view().is_confirmed(copy.node, copy.round)).count()
     }
 }

@@ -6,7 +6,10 @@
 //! A value's [`Spread`] is its wanted number of copies and its holders. Many values share one, so the planner examines
 //! the spreads before it scans any values.
 
-use super::catalog::{Spread, Value};
+use super::{
+    catalog::{Spread, Value},
+    view::JournalView,
+};
 use crate::shard::{Shard, ValueKey, plan};
 use quarry_wire::{
     ids::{GrantId, NodeId},
@@ -55,8 +58,23 @@ impl Shard {
     /// a repair is due and has a target.
     #[must_use]
     pub fn plan_repairs(&self, limits: &RepairLimits) -> Vec<PlannedRepair> {
+        self.journal_view().plan_repairs(limits, self.grants_issued())
+    }
+
+    /// Whether a serving node has room for any of the missing copies. Repair may still have to wait for a grace.
+    #[must_use]
+    pub fn has_repair_target(&self, limits: &RepairLimits) -> bool {
+        self.journal_view().has_repair_target(limits)
+    }
+}
+
+impl JournalView<'_> {
+    /// Implements [`Shard::plan_repairs`].
+    fn plan_repairs(&self, limits: &RepairLimits, grants_issued: u64) -> Vec<PlannedRepair> {
         let mut room = limits.room.clone();
-        room.retain(|node, _| self.is_recovered(*node) && !self.is_drained(*node) && !limits.avoid.contains(node));
+        room.retain(|node, _| {
+            self.is_recovered(*node) && !self.memory.is_drained(*node) && !limits.avoid.contains(node)
+        });
         let mut due: BTreeMap<usize, BTreeSet<&Spread>> = BTreeMap::new();
         for (spread, _) in self.durable.catalog.spreads() {
             let has_target = room.keys().any(|node| spread.copies.iter().all(|(holder, _)| holder != node));
@@ -67,17 +85,16 @@ impl Shard {
         let values = self.durable.catalog.values();
         due.values()
             .flat_map(|spreads| values.iter().filter(|(_, value)| spreads.contains(&value.spread())))
-            .filter_map(|(key, value)| self.plan_repair(key, value, &limits.avoid, &mut room))
+            .filter_map(|(key, value)| self.plan_repair(key, value, grants_issued, &limits.avoid, &mut room))
             .take(limits.pages_max)
             .collect()
     }
 
-    /// Whether a serving node has room for any of the missing copies. Repair may still have to wait for a grace.
-    #[must_use]
-    pub fn has_repair_target(&self, limits: &RepairLimits) -> bool {
+    /// Implements [`Shard::has_repair_target`].
+    fn has_repair_target(&self, limits: &RepairLimits) -> bool {
         let mut room = limits.room.clone();
         room.retain(|node, _| {
-            self.journal_incarnation(*node).is_some() && !self.is_drained(*node) && !limits.avoid.contains(node)
+            self.journal_incarnation(*node).is_some() && !self.memory.is_drained(*node) && !limits.avoid.contains(node)
         });
         let room_for = |spread: &Spread| {
             let others = room.iter().filter(|(node, _)| spread.copies.iter().all(|(holder, _)| holder != *node));
@@ -111,6 +128,7 @@ impl Shard {
         &self,
         key: &ValueKey,
         value: &Value,
+        grants_issued: u64,
         avoid: &BTreeSet<NodeId>,
         room: &mut BTreeMap<NodeId, u64>,
     ) -> Option<PlannedRepair> {
@@ -121,7 +139,7 @@ impl Shard {
             return None;
         }
         // The grant number varies the choices between plans, so that one faulty node cannot block a repair.
-        let draw = self.grants_issued() ^ u64::from(value.content.payload_crc);
+        let draw = grants_issued ^ u64::from(value.content.payload_crc);
         let confirmed = || value.copies.iter().filter(|copy| self.is_confirmed(copy.node, copy.round));
         let source =
             confirmed().filter(|it| !avoid.contains(&it.node)).max_by_key(|it| plan::score(draw, it.node, 1))?;

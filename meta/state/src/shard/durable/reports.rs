@@ -124,7 +124,8 @@ impl Shard {
             return Ruling::Unchanged(Verdict::Forget);
         }
         if let Some(value) = self.value_of(name).filter(|value| value.content == *content) {
-            let others = value.copies.iter().filter(|it| it.node != node && self.is_counted(it.node, it.round));
+            let others =
+                value.copies.iter().filter(|it| it.node != node && self.journal_view().is_counted(it.node, it.round));
             if others.count() >= usize::from(value.wanted) && !self.has_lost_history() {
                 return Ruling::Order;
             }
@@ -140,7 +141,7 @@ impl Shard {
             return Ruling::ListOrphan;
         }
         // The page's grant is still open, so its commit may yet arrive.
-        if self.awaited_holder(node, name).is_some() && !self.is_listed_orphan(node, name) {
+        if self.journal_view().awaited_holder(node, name).is_some() && !self.is_listed_orphan(node, name) {
             return Ruling::Unchanged(Verdict::Undecided);
         }
         if self.is_orphan(node, name) { Ruling::ListOrphan } else { Ruling::Order }

@@ -4,7 +4,7 @@
 //! holder once it awaits no attestation from it. The slots stay granted until a holder's whole slab is settled, and are
 //! then freed without quarantine. Freeing them one by one would let the next grant fence a writer that is still busy.
 
-use super::{Terms, catalog::Value};
+use super::{Terms, catalog::Value, view::JournalView};
 use crate::{
     cow_arc::CowArc,
     shard::{
@@ -39,6 +39,24 @@ impl CommitEntry {
     }
 }
 
+impl JournalView<'_> {
+    /// Implements [`Shard::awaits_attestation`].
+    fn awaits_attestation(&self, id: Ordinal, holder: usize, slot: SlotIndex) -> bool {
+        self.slabs[&id].slot(holder, slot) == Some(Slot::Granted)
+            && self.durable.writes.get(&id).is_none_or(|write| !write.settled[holder].contains(&slot))
+    }
+
+    /// The position of `node` among the holders of the page's grant, if the grant awaits its attestation of the page.
+    pub(super) fn awaited_holder(&self, node: NodeId, name: &PageName) -> Option<usize> {
+        let id = name.grant.sequence;
+        if name.grant.shard != self.id || !self.durable.writes.contains_key(&id) {
+            return None;
+        }
+        let holder = self.slabs[&id].grant.holders.iter().position(|holder| holder.region.node == node)?;
+        self.awaits_attestation(id, holder, name.slot).then_some(holder)
+    }
+}
+
 impl Shard {
     pub(in crate::shard) fn open_write(&mut self, grant: &Grant, terms: Terms) {
         let settled = vec![BTreeSet::new(); grant.holders.len()];
@@ -67,18 +85,7 @@ impl Shard {
 
     /// Whether an attestation of this slot by this holder still counts.
     pub(in crate::shard) fn awaits_attestation(&self, id: Ordinal, holder: usize, slot: SlotIndex) -> bool {
-        self.slabs[&id].slot(holder, slot) == Some(Slot::Granted)
-            && self.durable.writes.get(&id).is_none_or(|write| !write.settled[holder].contains(&slot))
-    }
-
-    /// The position of `node` among the holders of the page's grant, if the grant awaits its attestation of the page.
-    pub(super) fn awaited_holder(&self, node: NodeId, name: &PageName) -> Option<usize> {
-        let id = name.grant.sequence;
-        if name.grant.shard != self.id || !self.durable.writes.contains_key(&id) {
-            return None;
-        }
-        let holder = self.slabs[&id].grant.holders.iter().position(|holder| holder.region.node == node)?;
-        self.awaits_attestation(id, holder, name.slot).then_some(holder)
+        self.journal_view().awaits_attestation(id, holder, slot)
     }
 
     /// Makes an applied entry the current value of its key, if its grant is a durable write.
@@ -135,7 +142,7 @@ impl Shard {
 
     /// Makes the page's grant ignore any later attestation of it by `node`.
     pub(super) fn stop_awaiting(&mut self, node: NodeId, name: &PageName) {
-        let Some(holder) = self.awaited_holder(node, name) else { return };
+        let Some(holder) = self.journal_view().awaited_holder(node, name) else { return };
         let id = name.grant.sequence;
         if self.is_bulk(id) {
             self.settle_bulk_slot(id, name.slot, [holder]);

@@ -1,6 +1,7 @@
 //! [`SlabView`]: a shard's slabs, with everything that decides whether one can be evicted and when its memory is free.
 //!
-//! The planners of eviction and drains read it. Apply validates their victims through it too, so both use one rule.
+//! The planners of eviction, drains and compaction read it. Apply validates victims through it too, so planning and
+//! apply use one rule.
 
 use super::cold::Cold;
 use crate::{
@@ -28,7 +29,7 @@ pub(in crate::shard) struct SlabView<'a> {
     pub(in crate::shard) slabs: &'a Map<Ordinal, CowArc<Slab>>,
     pub(in crate::shard) memory: &'a Memory,
     pub(in crate::shard) pins: &'a Pins,
-    pub(super) occupancy: &'a Occupancy,
+    pub(in crate::shard) occupancy: &'a Occupancy,
     pub(super) used: &'a BTreeMap<NamespaceId, u64>,
     /// The ID that the next slab will get.
     pub(super) next_slab: Ordinal,

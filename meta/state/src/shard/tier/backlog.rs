@@ -11,8 +11,7 @@
 //!
 //! A *stopping* node is shutting down. [`Backlog::stop`] fills its queues once with the slabs to save, and all are due.
 
-use super::{SpillTargets, SpilledFrame, Unspilled, Writing};
-use crate::shard::Shard;
+use super::{SpillPlanner, SpillTargets, SpilledFrame, Unspilled, Writing};
 use quarry_wire::{
     ids::{GrantId, NamespaceId, NodeId, Ordinal, SlotIndex},
     limits::COMMAND_BYTES_MAX,
@@ -87,28 +86,34 @@ struct Waiting {
 
 impl Backlog {
     /// Queues new slabs, and older ones that are `in_use` and whose copies on disk are gone or about to go.
-    pub fn follow(&mut self, state: &Shard, targets: &SpillTargets, now: LogTime, in_use: impl Fn(Ordinal) -> bool) {
-        if self.follow_disks(state, targets) {
+    pub fn follow(
+        &mut self,
+        planner: SpillPlanner<'_>,
+        targets: &SpillTargets,
+        now: LogTime,
+        in_use: impl Fn(Ordinal) -> bool,
+    ) {
+        if self.follow_disks(planner, targets) {
             // A slab may now have another holder to write it, or may have lost its copies with a disk.
             self.seen = None;
         }
-        for id in next_slabs(state, self.seen, NEW_SLOTS_MAX) {
+        for id in next_slabs(planner, self.seen, NEW_SLOTS_MAX) {
             self.seen = Some(id);
-            self.push(state, targets, id, Writing::First, now);
+            self.push(planner, targets, id, Writing::First, now);
         }
-        let swept = next_slabs(state, self.swept, SWEPT_SLOTS_MAX);
+        let swept = next_slabs(planner, self.swept, SWEPT_SLOTS_MAX);
         // The sweep starts over once it reaches the last slab, or steady puts would keep it among the new ones.
-        self.swept = swept.last().copied().filter(|last| state.slabs_after(Some(*last)).next().is_some());
+        self.swept = swept.last().copied().filter(|last| planner.slabs_after(Some(*last)).next().is_some());
         for id in swept.into_iter().filter(|id| in_use(*id)) {
-            self.push(state, targets, id, Writing::First, now);
-            self.push(state, targets, id, Writing::Again, now);
+            self.push(planner, targets, id, Writing::First, now);
+            self.push(planner, targets, id, Writing::Again, now);
         }
     }
 
     /// Keeps queues for exactly the `targets`. Returns whether those or the shard's disks have changed.
-    fn follow_disks(&mut self, state: &Shard, targets: &SpillTargets) -> bool {
-        let disks = Vec::from_iter(state.tier.disks.values().map(|disk| disk.id));
-        let drained = Vec::from_iter(state.drained());
+    fn follow_disks(&mut self, planner: SpillPlanner<'_>, targets: &SpillTargets) -> bool {
+        let disks = Vec::from_iter(planner.tier.disks.values().map(|disk| disk.id));
+        let drained = Vec::from_iter(planner.memory.drained());
         let before = self.queues.len();
         // Queues are rebuilt if other namespaces are at their write limit now, or if their node is no longer stopping.
         self.queues.retain(|node, queues| {
@@ -128,14 +133,14 @@ impl Backlog {
     }
 
     /// Queues the slab `id` at the holder that should write it, unless it is queued or has nothing to write.
-    fn push(&mut self, state: &Shard, targets: &SpillTargets, id: Ordinal, writing: Writing, now: LogTime) {
-        let Some(slab) = state.slabs.get(&id) else { return };
+    fn push(&mut self, planner: SpillPlanner<'_>, targets: &SpillTargets, id: Ordinal, writing: Writing, now: LogTime) {
+        let Some(slab) = planner.slabs.get(&id) else { return };
         for holder in &slab.grant.holders {
             if self.queues.get_mut(&holder.region.node).is_some_and(|queues| queues.of(writing).ids.contains(&id)) {
                 return;
             }
         }
-        if let Some(slab) = state.unspilled(id, targets, writing)
+        if let Some(slab) = planner.unspilled(id, targets, writing)
             && let Some(queues) = self.queues.get_mut(&slab.node).filter(|queues| !queues.is_stopping)
         {
             queues.of(writing).push(slab, now);
@@ -146,15 +151,22 @@ impl Backlog {
     }
 
     /// Replaces the queues of a stopping node by its slabs in `order`, up to `bytes_max`.
-    pub fn stop(&mut self, state: &Shard, targets: &SpillTargets, node: NodeId, order: &[Ordinal], bytes_max: u64) {
+    pub fn stop(
+        &mut self,
+        planner: SpillPlanner<'_>,
+        targets: &SpillTargets,
+        node: NodeId,
+        order: &[Ordinal],
+        bytes_max: u64,
+    ) {
         let mut queues = NodeQueues { is_stopping: true, ..NodeQueues::default() };
         for id in order {
             if queues.first.bytes + queues.again.bytes >= bytes_max {
                 break;
             }
             for writing in [Writing::First, Writing::Again] {
-                if let Some(slab) = state.unspilled(*id, targets, writing).filter(|slab| slab.node == node) {
-                    queues.of(writing).push(slab, state.log_time());
+                if let Some(slab) = planner.unspilled(*id, targets, writing).filter(|slab| slab.node == node) {
+                    queues.of(writing).push(slab, planner.log_time);
                 }
             }
         }
@@ -199,7 +211,7 @@ impl Backlog {
     /// Takes the due frames for one job of `node`, which has `memory_bytes` in this shard.
     pub fn take(
         &mut self,
-        state: &Shard,
+        planner: SpillPlanner<'_>,
         targets: &SpillTargets,
         node: NodeId,
         memory_bytes: u64,
@@ -209,10 +221,10 @@ impl Backlog {
         let is_stopping = queues.is_stopping;
         let is_pressed = self.is_hurried || queues.first.bytes >= memory_bytes / WAITING_DIVISOR;
         let is_due = |waiting: &Waiting| {
-            let is_open = state.slabs.get(&waiting.slab.grant.sequence).is_some_and(|slab| slab.phase.is_live());
+            let is_open = planner.slabs.get(&waiting.slab.grant.sequence).is_some_and(|slab| slab.phase.is_live());
             is_stopping || !is_open && (is_pressed || waiting.slab.is_urgent || now >= waiting.since.after(DELAY))
         };
-        let mut job = Filling { state, targets, slabs: SpillJob::new(), frames: 0, bytes: 0 };
+        let mut job = Filling { planner, targets, slabs: SpillJob::new(), frames: 0, bytes: 0 };
         job.fill(&mut queues.first, Writing::First, is_due, |_, _| true);
 
         let new_bytes = job.bytes;
@@ -229,7 +241,7 @@ impl Backlog {
 
 /// A job while it is being filled.
 struct Filling<'a> {
-    state: &'a Shard,
+    planner: SpillPlanner<'a>,
     targets: &'a SpillTargets,
     slabs: SpillJob,
     frames: usize,
@@ -253,7 +265,7 @@ impl Filling<'_> {
                 continue;
             }
             let Waiting { slab: Unspilled { grant, node, .. }, from, .. } = *waiting;
-            for frame in self.state.frames_to_spill(grant, node, self.targets, writing).filter(|it| it.slot >= from) {
+            for frame in self.planner.frames_to_spill(grant, node, self.targets, writing).filter(|it| it.slot >= from) {
                 let is_full = self.frames >= JOB_FRAMES_MAX || self.bytes >= JOB_BYTES_MAX;
                 if is_full || !is_allowed(self.bytes, self.bytes + frame.bytes()) {
                     waiting.from = frame.slot;
@@ -296,10 +308,10 @@ impl Queue {
 }
 
 /// The slabs after `after`, until they have `slots_max` slots.
-fn next_slabs(state: &Shard, after: Option<Ordinal>, slots_max: u32) -> Vec<Ordinal> {
+fn next_slabs(planner: SpillPlanner<'_>, after: Option<Ordinal>, slots_max: u32) -> Vec<Ordinal> {
     let mut slots = 0;
     let mut slabs = Vec::new();
-    for (id, count) in state.slabs_after(after) {
+    for (id, count) in planner.slabs_after(after) {
         if slots >= slots_max {
             break;
         }

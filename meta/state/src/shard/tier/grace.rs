@@ -7,8 +7,7 @@
 //! slabs, which are not on disk yet. That starts a *hurry*, in which new slabs are due at once. Eviction spares such a
 //! victim for up to `GRACE`, so that its spill can finish.
 
-use super::{SpillTargets, Writing, backlog::DELAY};
-use crate::shard::Shard;
+use super::{SpillPlanner, SpillTargets, Writing, backlog::DELAY};
 use quarry_wire::{ids::Ordinal, units::LogTime};
 use std::time::Duration;
 
@@ -46,16 +45,16 @@ impl WriteGrace {
 
     /// Returns whether eviction must spare its victim `id` for now. If that slab still awaits its spill and is not
     /// overdue, this call also starts or extends the hurry.
-    pub fn postpone_eviction(&mut self, state: &Shard, id: Ordinal, now: LogTime) -> bool {
+    pub fn postpone_eviction(&mut self, planner: SpillPlanner<'_>, id: Ordinal, now: LogTime) -> bool {
         if self.disks.is_empty() {
             return false;
         }
-        let Some(filled_at) = state.slabs.get(&id).map(|slab| slab.filled_at()) else { return false };
+        let Some(filled_at) = planner.slabs.get(&id).map(|slab| slab.filled_at()) else { return false };
         // A slab whose regular write was due a whole grace ago gets no further time.
         let is_overdue = now >= filled_at.after(DELAY + GRACE);
         // `unspilled` is `None` if the slab needs no first write, or if none of `disks` would take it. Waiting would
         // then save no value.
-        if is_overdue || state.unspilled(id, &self.disks, Writing::First).is_none() {
+        if is_overdue || planner.unspilled(id, &self.disks, Writing::First).is_none() {
             return false;
         }
         let since = match self.hurry {

@@ -30,4 +30,4 @@ use entries::{Entry, Place};
 pub use grace::WriteGrace;
 pub use loads::{Loadable, PlannedDiskLoad};
 pub use moves::{DiskFrame, DiskMove, DiskMoveBatch};
-pub use spills::{SpillTarget, SpillTargets, SpilledFrame, Unspilled, Writing};
+pub use spills::{SpillPlanner, SpillTarget, SpillTargets, SpilledFrame, Unspilled, Writing};

@@ -25,9 +25,12 @@ use quarry_wire::{
     frame::{FrameHeader, header_bytes},
     grant::{Class, Purpose},
     ids::{GrantId, NamespaceId, NodeId, Ordinal, RegionIndex, SlotIndex},
-    units::Offset,
+    units::{LogTime, Offset},
 };
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Bound,
+};
 
 /// A disk that takes writes.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -109,50 +112,39 @@ struct RankedHolder {
 }
 
 impl Shard {
-    /// Chooses the holder that should write the slab `id`. It prefers a stopping node, whose memory is about to go.
-    ///
-    /// Returns `None` if the slab needs no write of the kind `writing`, or no holder's disk accepts it.
+    /// The planner of this shard's writes to disk.
     #[must_use]
-    pub fn unspilled(&self, id: Ordinal, targets: &SpillTargets, writing: Writing) -> Option<Unspilled> {
-        SpillPlanner::new(self).unspilled(self, id, targets, writing)
-    }
-
-    /// The frames of a slab that `node` should write, in the order of their slots.
-    pub fn frames_to_spill<'a>(
-        &'a self,
-        grant: GrantId,
-        node: NodeId,
-        targets: &'a SpillTargets,
-        writing: Writing,
-    ) -> impl Iterator<Item = SpilledFrame> {
-        SpillPlanner::new(self).frames_to_spill(grant, node, targets, writing)
+    pub const fn spill_planner(&self) -> SpillPlanner<'_> {
+        SpillPlanner { slabs: &self.slabs, tier: &self.tier, memory: &self.memory, policies: self, log_time: self.now }
     }
 }
 
 /// The parts of a shard that decide a spill.
 #[derive(Clone, Copy)]
-struct SpillPlanner<'a> {
-    slabs: &'a Map<Ordinal, CowArc<Slab>>,
-    tier: &'a Tier,
-    memory: &'a Memory,
+pub struct SpillPlanner<'a> {
+    pub(super) slabs: &'a Map<Ordinal, CowArc<Slab>>,
+    pub(super) tier: &'a Tier,
+    pub(super) memory: &'a Memory,
+    policies: &'a dyn Policies,
+    /// The log time of the shard's last entry.
+    pub(super) log_time: LogTime,
 }
 
 impl<'a> SpillPlanner<'a> {
-    const fn new(shard: &'a Shard) -> Self {
-        Self { slabs: &shard.slabs, tier: &shard.tier, memory: &shard.memory }
+    /// The slabs that follow `after` in the order of their grants, each with its number of slots.
+    pub fn slabs_after(self, after: Option<Ordinal>) -> impl Iterator<Item = (Ordinal, u32)> {
+        let range = (after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
+        self.slabs.range(range).map(|(id, slab)| (*id, slab.grant.slots.0))
     }
 
-    /// Implements [`Shard::unspilled`].
-    fn unspilled(
-        self,
-        policies: &dyn Policies,
-        id: Ordinal,
-        targets: &SpillTargets,
-        writing: Writing,
-    ) -> Option<Unspilled> {
+    /// Chooses the holder that should write the slab `id`. It prefers a stopping node, whose memory is about to go.
+    ///
+    /// Returns `None` if the slab needs no write of the kind `writing`, or no holder's disk accepts it.
+    #[must_use]
+    pub fn unspilled(self, id: Ordinal, targets: &SpillTargets, writing: Writing) -> Option<Unspilled> {
         let slab = self.slabs.get(&id).filter(|slab| slab.grant.class == Class::Cache)?;
         let grant = &slab.grant;
-        let namespace = policies.namespace(grant.namespace)?;
+        let namespace = self.policies.namespace(grant.namespace)?;
         // An open grant is queued before its values arrive. A load is not, because its values come from a disk.
         let may_get_values = writing == Writing::First && slab.phase.is_live() && grant.purpose != Purpose::Load;
         let holders = grant.holders.iter().enumerate().filter_map(|(index, holder)| {
@@ -176,8 +168,8 @@ impl<'a> SpillPlanner<'a> {
         })
     }
 
-    /// Implements [`Shard::frames_to_spill`].
-    fn frames_to_spill(
+    /// The frames of a slab that `node` should write, in the order of their slots.
+    pub fn frames_to_spill(
         self,
         grant: GrantId,
         node: NodeId,
