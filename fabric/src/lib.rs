@@ -1,21 +1,23 @@
 //! Safe one-sided RMA on libfabric: memory, registrations, endpoints, and operations as futures.
 //!
-//! This crate selects the provider and flags, drives progress, and manages buffer ownership while the network can
-//! access a buffer. Callers interpret the bytes, distribute keys and retry.
+//! This crate selects the provider and flags, and keeps each buffer alive while the network can access it. It also
+//! polls libfabric, which reports completed operations only when polled. Callers interpret the bytes, distribute keys
+//! and retry.
 //!
 //! Guarantees:
 //!
 //! - **A completed write is visible** in the target's memory. Every write uses `FI_DELIVERY_COMPLETE`, and on hardware
 //!   that does not honour it the last byte is read back.
 //! - **An operation owns its buffers** until it completes or its endpoint is closed, even if its future is dropped.
-//!   Memory that peers can reach is copied, never borrowed ([`Memory`]). Peers cannot reach a [`Pool`], so the owner of
-//!   a [`Span`] may borrow its bytes while no operation uses them.
+//! - **No Rust reference points to bytes that a peer can change.** Callers therefore copy bytes into and out of a
+//!   [`Memory`]. A [`Pool`] is registered only for this process's own operations, and peers cannot reach it. The owner
+//!   of one of its [`Span`]s may thus use it as a slice while no operation does.
 //! - **Closing an endpoint is the fence** (*Fenced writers*): no remote write lands after [`Endpoint::close`]. Closing
 //!   a [`Registration`] is *not* a fence, because operations in flight continue. Each endpoint that serves peers has
 //!   its own libfabric domain, because a key is valid on every endpoint of its domain.
 //! - **Every operation ends.** One that misses its deadline closes its endpoint, which releases its buffer. Other
 //!   operations on the endpoint fail with [`OperationError::Closed`]. [`ClientEndpoint`] then opens a new one.
-//!   [`Wait::or_stalled_for`] adds a deadline that moves while other operations succeed.
+//!   [`Wait::or_stalled_for`] also ends an operation once no operation on the endpoint has succeeded for some time.
 //! - **Memory outlives remote access.** An endpoint keeps remotely accessible memory alive until it is closed, even
 //!   after the registration is closed.
 //!

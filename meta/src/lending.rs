@@ -96,6 +96,7 @@ fn returned(directory: &Hosted<Directory>, shards: &[HostedShard]) -> Vec<Direct
     commands
 }
 
+/// Returns whether all of `commands` have taken effect.
 async fn propose_all(directory: &Hosted<Directory>, commands: Vec<DirectoryCommand>) -> bool {
     let deadline = Instant::now() + PROPOSAL_TIMEOUT;
     let outcomes = join_all(commands.into_iter().map(|command| directory.propose(command, deadline))).await;
@@ -129,7 +130,11 @@ fn expected_extents_of(
     let nodes: BTreeSet<NodeId> = all.iter().flat_map(|it| it.nodes.keys()).chain(in_transit.keys()).copied().collect();
     let has = |node: &NodeId| own.nodes.get(node).map_or(0, |held| held.extents);
     let arrival = |node: NodeId| {
-        incoming_extent(own, all, node).max(in_transit.get(&node).copied().map(IncomingExtent::Reclaimable))
+        let from_donor = incoming_extent(own, all, node);
+        // `Reclaimable` means that no values must be moved out first. That is also true of an extent in transit.
+        let on_its_way = in_transit.get(&node).copied().map(IncomingExtent::Reclaimable);
+        // The order is `None` < `Compacted` < `Reclaimable`, because a compaction may fail. Size breaks a tie.
+        from_donor.max(on_its_way)
     };
     nodes.into_iter().filter_map(|node| Some((node, (arrival(node)?, has(&node))))).collect()
 }
@@ -146,9 +151,13 @@ pub(crate) fn may_be_freed(groups: &Groups, shard: ShardId, nodes: &BTreeSet<Nod
         let others = all.iter().filter(|other| other.shard != shard).map(|other| (other, has(other, node)));
         incoming_extent(own, &all, *node).is_some()
             || others.into_iter().any(|(other, held)| {
-                held.reclaimable > 0
-                    || held.extents > 0 && other.has_grants
-                    || may_evict && held.has_surplus_over(&has(own, node))
+                // An extent that is all free or in quarantine can be returned.
+                let has_empty_extent = held.reclaimable > 0;
+                // An open grant may leave slots unused, which are then freed.
+                let may_free_slots = held.extents > 0 && other.has_grants;
+                // A donor evicts only if it has a surplus: two extents more than this shard, or any extent if this
+                // shard has none and the donor requests none.
+                has_empty_extent || may_free_slots || may_evict && held.has_surplus_over(&has(own, node))
             })
     })
 }
@@ -172,8 +181,10 @@ pub(crate) async fn request_extents(
 }
 
 /// Requests an extent on each of `nodes`, where loads of durable values found no room outside the memory reserved for
-/// writers. A request lasts until an extent arrives, so it is made only if one is available or the shard has none on
-/// that node.
+/// writers.
+///
+/// A request lasts until an extent arrives. Meanwhile the shard counts as short of memory, and donors may evict their
+/// values for it. So it asks only if an extent is available, or if it has none on that node.
 ///
 /// # Errors
 /// [`Refusal`] if this node no longer leads or the proposal fails.
@@ -188,7 +199,8 @@ pub(crate) async fn request_extents_for_loads(
     let own = shard.reclaim.memory(&shard.hosted);
     nodes.retain(|node| {
         let held = own.nodes.get(node).copied().unwrap_or_default();
-        held.wanted < Some(bytes) && (held.extents == 0 || lendable.contains_key(node) || expected.contains_key(node))
+        let is_requested = held.wanted.is_some_and(|slot_bytes| slot_bytes >= bytes);
+        !is_requested && (held.extents == 0 || lendable.contains_key(node) || expected.contains_key(node))
     });
     want(&shard.hosted, nodes, bytes, Instant::now() + EXTENT_PROPOSAL_TIMEOUT).await
 }
@@ -233,7 +245,9 @@ mod tests {
         let lending = ReclaimState::default();
         let (cancellable, starved, other) = (extent(1, 0), extent(1, 1), extent(2, 0));
         lending.start_drain(cancellable);
-        lending.insert_drain(starved, true);
+        // A starved shard has less memory than this one, and has failed an allocation.
+        let for_starved_shard = true;
+        lending.insert_drain(starved, for_starved_shard);
         assert_eq!(lending.draining(), [cancellable, starved].into(), "both are draining");
         assert!(!lending.cancel_own_drains([other]), "that extent was not draining");
         assert_eq!(lending.draining(), [cancellable, starved].into());

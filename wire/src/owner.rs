@@ -1,4 +1,8 @@
-//! The owner record of a data folder, which binds the folder to one node of one cluster.
+//! Encodes the owner record: a small file that binds a data folder to one node of one cluster.
+//!
+//! The *data folder* is where a meta node or data node keeps its files (`node.data_dir`). A node writes the record at
+//! its first start, and checks it at every later one. It thus refuses another node's files, or a format that it cannot
+//! read.
 //!
 //! ```text
 //! record = magic ‖ storage version (4) ‖ cluster UUID (16) ‖ node (8) ‖ CRC-32C of all before (4)

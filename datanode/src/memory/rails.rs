@@ -36,6 +36,8 @@ use tokio::time::Instant;
 
 /// How long a client's report of a failed rail counts. The client repeats it every few seconds.
 const REPORT_KEPT: Duration = Duration::from_secs(10);
+/// An endpoint's stripe selects the thread that polls it. Endpoints that only test a rail use the first.
+const FIRST_STRIPE: usize = 0;
 
 /// The rails of one node, by number. There is at least one.
 #[derive(Default)]
@@ -118,7 +120,7 @@ impl Rail {
     /// Lets clients write `memory` through this rail, unless they can already. Blocks.
     pub(crate) fn open_probe_target(&self, memory: &Arc<Memory>) -> Result<(), FabricError> {
         if self.probe_target.lock().is_none() {
-            let endpoint = self.ports.open(0)?;
+            let endpoint = self.ports.open(FIRST_STRIPE)?;
             let writable = lanes::register(&endpoint, memory, 0..memory.len(), Access::RemoteWrite)?;
             *self.probe_target.lock() = Some(ProbeTarget { writable, endpoint });
         }
@@ -180,7 +182,7 @@ impl Rails {
         // A node with several rails skips those without a link, so that it can start on the others.
         for (_, rail) in rails.iter().filter(|(_, rail)| !rails.are_several() || !rail.is_down()) {
             if rail.provider().is_card() || config.fabric_ports.is_some() {
-                rail.ports.open(0)?.close();
+                rail.ports.open(FIRST_STRIPE)?.close();
             }
         }
         Ok(rails)
@@ -193,6 +195,8 @@ impl Rails {
         let endpoints = EndpointConfig { provider: provider.clone(), bind: *ip, port: None, spin: Duration::ZERO };
         // The first port is random, because clients may still have connections to the ports of the previous process.
         let ports = Ports::new(endpoints, self.port_range, u16::from_le_bytes(entropy::bytes()));
+        // `served_from` sets the thread that polls the first stripe, so that the rails do not all begin with the same
+        // one.
         place.get_or_init(|| Rail::new(ports.served_from(number), interface.clone()));
         if matches!(self.search, Some(RailSearch::Named(_))) {
             tracing::info!(rail = number, interface = interface.as_deref(), %ip, "rail found");
@@ -222,13 +226,13 @@ impl Rails {
         self.get(RailId(1)).is_some()
     }
 
-    /// The providers of the rails that use a card, including those that had no address at the start.
+    /// The providers of the rails that use a real card, including those that had no address at the start.
     pub(crate) fn cards(&self) -> impl Iterator<Item = &Provider> {
         self.providers.iter().filter(|provider| provider.is_card())
     }
 
-    /// Whether a rail uses an RDMA card, or a fake of one. A card registers memory slowly, and chooses keys that may
-    /// repeat.
+    /// Whether a rail behaves like an RDMA card, which registers memory slowly, and chooses keys that may repeat.
+    /// Unlike `cards`, this also counts the fake cards of tests.
     pub(crate) fn has_card(&self) -> bool {
         self.providers.iter().any(Provider::chooses_keys)
     }
@@ -275,7 +279,8 @@ impl Rails {
             });
             match former {
                 None => self.add(new),
-                // The search finds the IPv6 address only because the IPv4 address is gone. The rail waits for that.
+                // The search prefers IPv4, so it finds the IPv6 address only because the IPv4 address is gone. The rail
+                // keeps its IPv4 address, and counts as down until the interface has one again.
                 Some((_, rail)) if rail.ports.ip().is_ipv4() && new.ip.is_ipv6() => {}
                 Some((id, rail)) => {
                     let interface = new.interface.as_deref();

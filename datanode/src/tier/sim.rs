@@ -43,7 +43,7 @@ impl SimRing {
     /// Checks that the disk still holds this ring.
     ///
     /// # Errors
-    /// If its label is gone or damaged.
+    /// If the ring's label, the file that names its owner and disk ID, is gone or damaged.
     pub fn check_folder(&self) -> io::Result<()> {
         self.0.check_folder()
     }

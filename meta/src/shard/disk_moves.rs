@@ -1,5 +1,8 @@
-//! The requests to empty the disk tiers of drained nodes. The handler of `DrainProgress` adds them, and the task in
-//! `copies/tier/moves.rs` serves them.
+//! The requests to empty the disk tiers of drained nodes. A *move* here copies the values in one node's ring to the
+//! rings of other nodes. Unlike a move in memory, it needs no slab or grant.
+//!
+//! The administrator's command polls the call `DrainProgress`. If it sets `move_disk`, the call does not only report:
+//! it also adds or renews a request here. The task in `copies/tier/moves.rs` serves the requests.
 //!
 //! A request is not replicated. The administrator's command repeats it, so it also reaches a new leader.
 
@@ -8,7 +11,7 @@ use quarry_wire::ids::NodeId;
 use std::{collections::BTreeMap, time::Duration};
 use tokio::{sync::Notify, time::Instant};
 
-/// A request expires unless it is repeated within this time.
+/// A request expires unless it is repeated within this time. The move thus stops when the administrator's command ends.
 const WANTED_FOR: Duration = Duration::from_secs(10);
 
 /// Why the latest pass over a disk has moved nothing.

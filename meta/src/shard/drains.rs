@@ -1,7 +1,7 @@
-//! The leader's record of the drains of data nodes, for `DrainProgress`.
+//! The leader's record of the drains of data nodes. The administrator's command polls it by the call `DrainProgress`.
 //!
-//! The drain task (`copies/drain`) updates a tally for each draining node, and the handler of that call reads it. A
-//! *pass* is one scan of the shard with the moves that follow. A new leader starts counting from zero.
+//! The drain task (`copies/drain`) updates a tally for each draining node. A *pass* is one scan of the shard with the
+//! moves that follow. A new leader starts counting from zero.
 
 use parking_lot::Mutex;
 use quarry_raft::Term;
@@ -17,7 +17,8 @@ pub(crate) struct Tally {
     pub(crate) dropped: u64,
     /// Other values that were evicted while the drain was under way, for its moves or for writers.
     pub(crate) evicted: u64,
-    /// The latest pass found nothing that it could do, and no grant that could add a value.
+    /// Whether the drain has done all that it can for now: the latest pass made no progress for the node, and no grant
+    /// there can still add a value. The node need not be empty.
     pub(crate) is_settled: bool,
     /// Why that pass left values behind.
     pub(crate) blocked: Option<Blocked>,
@@ -54,7 +55,8 @@ impl Drains {
         }
     }
 
-    /// Counts values that were evicted outside a drain. The drains under way may have used up the room.
+    /// Counts values that regular eviction has removed, and not the drain task. Every unsettled drain counts them,
+    /// because its moves may have used up the room.
     pub(crate) fn record_eviction(&self, values: u64) {
         for (_, tally) in self.0.lock().values_mut().filter(|(_, tally)| !tally.is_settled) {
             tally.evicted += values;

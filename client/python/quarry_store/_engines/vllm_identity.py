@@ -58,7 +58,8 @@ _RELEVANT_VARIABLES = (
 )
 # These loaders read the checkpoint as it is.
 _PLAIN_LOADERS = {"auto", "fastsafetensors", "hf", "instanttensor", "npcache", "pt", "runai_streamer", "safetensors"}
-# Others, such as LongRoPE, choose their frequencies by the longest request that the engine accepts.
+# These kinds of rotary position embedding (RoPE) give the same KV whatever `max_model_len` is. An unlisted kind, such
+# as LongRoPE, may choose its frequencies by that setting, which then counts.
 _ROPES_FOR_ANY_LENGTH = {"default", "deepseek_yarn", "linear", "llama3", "mrope", "proportional", "yarn"}
 
 _logger = logging.getLogger("quarry_store")
@@ -84,7 +85,11 @@ def identity(config: Any, spec: OffloadingSpec, chunk_bytes: int, salt: str) -> 
 
 
 def _format(spec: OffloadingSpec, chunk_bytes: int) -> dict[str, Any]:
-    """The arrangement of a chunk. It names the parallel sizes unless vLLM certifies that they make no difference."""
+    """The arrangement of a chunk.
+
+    "run" says over how many ranks the model is split (tensor, pipeline and context parallelism). `parallel_agnostic`
+    lets vLLM disregard these numbers if a chunk is the same for all of them.
+    """
     config = spec.config
     mapper = FileMapper.from_offloading_spec("", spec, config.cache.blocks_per_chunk, parallel_agnostic=True)
     return {
@@ -132,6 +137,7 @@ def _weights(model: Any, salt: str) -> object:
     if cached := hub_model(model.model):
         return cached
     if salt:
+        # `identity` adds the salt itself. It stands in for the hash, so the weights need not be read.
         return [model.model, model.revision, None]
     content = fingerprint(model.model)
     if content is None:
@@ -158,5 +164,9 @@ def _fields_except(section: Any, harmless: Set[str]) -> dict[str, Any]:
 
 
 def _fields_that_are_set(section: Any, names: tuple[str, ...]) -> dict[str, Any]:
-    """An absent section thus equals one without these settings: `--enable-lora` alone changes no block."""
+    """The settings among `names` that are neither missing, empty nor false.
+
+    A section that is `None` and one that sets none of them both give `{}`. So `--enable-lora` alone, which adds a
+    section but changes no block, keeps the identity.
+    """
     return {name: value for name in names if (value := getattr(section, name, None))}

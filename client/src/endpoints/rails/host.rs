@@ -42,8 +42,8 @@ pub(crate) struct LocalRails {
 }
 
 impl LocalRails {
-    /// Parses `names`, or else `$QUARRY_RAILS`. It suffices that one of them matches an address now, because the other
-    /// interfaces may get theirs later.
+    /// Parses the local rails that the user has named in `names`, or else in `$QUARRY_RAILS`. Only one name must match
+    /// an address now, because the other interfaces may get their addresses later.
     pub(crate) fn new(names: Option<Vec<String>>, options: &Options) -> Result<Self, ConnectError> {
         let option = if names.is_some() { "rails" } else { VARIABLE };
         let invalid = |expected: &str, found| ConnectError::Option { option, expected: expected.to_owned(), found };
@@ -81,7 +81,7 @@ impl LocalRails {
         })
     }
 
-    /// Whether the user has named the addresses to use.
+    /// Whether the user has named the local rails to use. `bind` does not count.
     pub(super) fn has_names(&self) -> bool {
         !self.names.is_empty()
     }
@@ -109,9 +109,9 @@ impl LocalRails {
 
     /// Whether the user has named this host's rails, and all of them have an address.
     /// This call blocks its thread.
-    pub(super) fn are_chosen_and_present(&self) -> bool {
+    pub(super) fn has_names_and_all_match(&self) -> bool {
         let interfaces = Interface::all().unwrap_or_default();
-        !self.names.is_empty() && self.names.iter().all(|name| !name.select(&interfaces).is_empty())
+        self.has_names() && self.names.iter().all(|name| !name.select(&interfaces).is_empty())
     }
 
     /// The route to each of `rails`, if there is one.
@@ -144,6 +144,7 @@ impl LocalRails {
             // Loopback addresses pair only with each other.
             interfaces.retain(|it| it.ip().is_loopback() == ip.is_loopback() && self.can_bind(provider, it.ip()));
             let locals: Vec<Local> = interfaces.into_iter().map(local).collect();
+            // Addresses that the user has chosen, in either way, may also serve rails in other subnets.
             let is_chosen = self.has_names() || self.bind.is_some();
             let is_fallback = if self.prefers_sockets { is_card } else { !is_card };
             pair(

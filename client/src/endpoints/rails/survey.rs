@@ -33,6 +33,7 @@ pub struct RailProbe {
     pub outcome: Result<(), String>,
 }
 
+/// Probes the rails of all live data nodes. `limit` is the timeout of each call or small transfer, not of the whole.
 pub(crate) async fn probe_all(session: &Session, endpoints: &Endpoints, limit: Duration) -> Vec<RailProbe> {
     let nodes = session.control.view().read().live_nodes();
     let probes = stream::iter(nodes).map(|node| probe_node(RailProber { session, endpoints, node, limit }));
@@ -45,6 +46,7 @@ async fn probe_node(prober: RailProber<'_>) -> Vec<RailProbe> {
     let prober = &prober;
     let node = prober.node;
     let selector = &prober.endpoints.rails;
+    // Asks the node for its current rails and their keys, which updates the table that is read next.
     selector.describe(node, Instant::now() + prober.limit).await;
     let (rails, routes) = selector.with(node, |table| (table.rails.clone(), table.routes.clone()));
     let routes = &routes;
@@ -62,10 +64,11 @@ async fn probe_node(prober: RailProber<'_>) -> Vec<RailProbe> {
         RailProbe { node, rail, address: described.ip, outcome }
     };
     // A rail that this host is not meant to use is no fault, so the result omits it. A user who has named this host's
-    // rails has excluded the other subnets on purpose. That is not assumed if a named rail has lost its address, or if
-    // the node is reached only through routers.
+    // rails has excluded the other subnets on purpose. There are two exceptions:
+    // - A named rail has no address. Its subnet would look excluded, which would hide the fault.
+    // - The node is reached only through routers. All its rails would be omitted, although this host uses them.
     let shares_subnet = |route: &Option<Route>| route.as_ref().is_some_and(|route| !route.rank.is_routed);
-    let excludes_other_subnets = selector.local.are_chosen_and_present() && routes.iter().any(shares_subnet);
+    let excludes_other_subnets = selector.local.has_names_and_all_match() && routes.iter().any(shares_subnet);
     let is_for_this_host = |(rail, described): &(u32, v1::Rail)| {
         if excludes_other_subnets && !shares_subnet(&routes[*rail as usize]) {
             return false;

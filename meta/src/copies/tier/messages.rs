@@ -31,7 +31,8 @@ pub(super) fn disk_id(status: &v1::DiskStatus) -> Option<u64> {
 }
 
 /// The ID of the orderly stop that the node has begun, or `None` if it is not stopping. A stopping node waits until the
-/// shards have spilled its memory. The random ID keeps an earlier stop's result from ending that wait.
+/// shards have spilled its memory. Each shard records that it is done under this random ID. If the node restarts and
+/// stops again, the old record has another ID, and so does not end the new wait.
 pub(super) fn stop_id(status: &v1::DiskStatus) -> Option<u64> {
     (status.stop != 0).then_some(status.stop)
 }

@@ -1,8 +1,11 @@
-//! `SaveGroup`, `StateHash` and `Stamp`: exports a group's state, hashes it for comparison, and commits a tick for
-//! measurements.
+//! Answers three calls of the administrator's tools about a Raft group:
 //!
-//! A save encodes a frozen copy of the state in chunks, while commands continue to apply. The reply names the applied
-//! index; the caller is responsible for combining consistent states.
+//! - `SaveGroup` exports its state for a backup.
+//! - `StateHash` hashes its state, so that replicas can be compared.
+//! - `Stamp` commits a *tick*, a command that only advances log time. It shows whether and how fast the group commits.
+//!
+//! A save encodes a frozen copy of the state in chunks, while commands continue to apply. Each group is thus saved at
+//! another moment. The caller must save the directory last, so that no saved shard is ahead of it.
 
 use crate::{
     calls::{gate::Gate, refusals},
@@ -35,6 +38,10 @@ const CHUNKS_WAITING: usize = 4;
 const READER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Retry delay while another save is running.
 const BUSY_RETRY: Duration = Duration::from_secs(1);
+/// The number of the directory's Raft group.
+const DIRECTORY_GROUP: u32 = 0;
+/// Every group has reached log index 0, so a request for it hashes the current state.
+const CURRENT_STATE: u64 = 0;
 
 type PartSender = mpsc::Sender<Result<v1::SavedPart, Status>>;
 
@@ -50,9 +57,10 @@ pub(crate) async fn save(
     groups.ensure_bootstrapped()?;
     let busy = |_| refusals::not_ready("another backup is in progress on this node", BUSY_RETRY);
     let permit = Arc::clone(saving).try_acquire_owned().map_err(busy)?;
-    let token = gate.enter()?;
-    let guards = (permit, token);
-    if request.group == 0 {
+    // The gate counts the calls that a shutdown waits for. The stream outlives this function, so it keeps both guards.
+    let in_progress = gate.enter()?;
+    let guards = (permit, in_progress);
+    if request.group == DIRECTORY_GROUP {
         stream(config, groups, &groups.directory, request.stale, deadline, guards).await
     } else {
         stream(config, groups, &groups.shard(ShardId(request.group))?.hosted, request.stale, deadline, guards).await
@@ -183,13 +191,13 @@ pub(crate) async fn hashes(
     request: v1::StateHashRequest,
     deadline: Instant,
 ) -> Result<v1::StateHashReply, Refusal> {
-    let now = |group: u32| v1::GroupIndex { group, index: 0 };
+    let now = |group: u32| v1::GroupIndex { group, index: CURRENT_STATE };
     let at = match request.at {
         none if none.is_empty() => (0..=groups.shard_count()).map(now).collect(),
         some => some,
     };
     let hashing = at.into_iter().map(|at| async move {
-        if at.group == 0 {
+        if at.group == DIRECTORY_GROUP {
             hash(&groups.directory, at.index, deadline).await
         } else {
             hash(&groups.shard(ShardId(at.group))?.hosted, at.index, deadline).await
@@ -199,6 +207,8 @@ pub(crate) async fn hashes(
     Ok(v1::StateHashReply { groups, node: config.node.0 })
 }
 
+/// Hashes the state at the log index `index`. If the replica is past it, or does not reach it in time, this hashes the
+/// current state.
 async fn hash<S: Replicated>(hosted: &Hosted<S>, index: u64, deadline: Instant) -> Result<v1::GroupHash, Refusal> {
     let frozen = hosted.group.frozen_at(LogIndex(index), deadline).await;
     let group = hosted.id().0;
@@ -221,7 +231,7 @@ pub(crate) async fn stamp(
         Ok(v1::StampReply { applied_ms: hosted.read(S::log_time).0 })
     }
     groups.ensure_bootstrapped()?;
-    if request.group == 0 {
+    if request.group == DIRECTORY_GROUP {
         tick(&groups.directory, deadline).await
     } else {
         tick(&groups.shard(ShardId(request.group))?.hosted, deadline).await

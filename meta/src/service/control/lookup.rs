@@ -3,10 +3,12 @@
 //!
 //! A lookup has four steps:
 //!
-//! 1. It waits for values on disk, for a quarter of its time. The late ones count as misses, and keep loading.
+//! 1. It waits for values on disk, for a quarter of its time. The late ones count as misses, and keep loading. But if
+//!    the client has offered to ask again for that many, the call ends here, and replies only with their number.
 //! 2. It finds the values' slots in the local replica, and touches their slabs.
 //! 3. It pins the hits by a log entry. If a value has left its slot before that entry, it finds and pins it again.
-//! 4. It leases the block manifests. If the client allows it, it leases all hits and skips step 3.
+//! 4. It leases the block manifests. If the client allows it, it leases all hits and skips step 3. In a cluster
+//!    with one shard it then adds the parts that the manifests name, which saves the client a second call.
 //!
 //! Step 2 could read a deposed leader's state, so the leader confirms afterwards that it led in that term. The entry of
 //! step 3 proves that. Otherwise step 4 confirms it as `Resolve` does, so that a miss writes no entry.
@@ -152,21 +154,26 @@ pub(crate) async fn lookup(
 
     let mut disk_wait = DiskWait::None;
     if pin_for.is_some() || request.lease_ms > 0 {
-        // A caller without a pin is about to store, and reads only manifests.
+        // A client that will load the blocks always asks for a pin. It asks only for a lease before it stores or
+        // touches blocks. It then reads only manifests, so the other values can stay on disk.
         let is_wanted = |bytes| pin_for.is_some() || request.manifest_bytes == Some(bytes);
         let disk_timeout = deadline.saturating_duration_since(Instant::now()) / 4;
+        // The client asks again if some values are late, but fewer than `repeats_below`. Its next call passes their
+        // number back as `were_loading`, for the metrics.
         let were_late = NonZeroUsize::new(request.were_loading as usize);
         let repeats = Repeats { below: request.repeats_below as usize, were_late };
         disk_wait = shard.load_from_disk(namespace, &keys, is_wanted, disk_timeout, repeats).await;
         if let DiskWait::Continues { loading } = disk_wait {
+            // The client will ask again, so nothing is pinned or leased yet.
             return Ok(v1::LookupReply { loading: u32::try_from(loading).unwrap_or(u32::MAX), ..Default::default() });
         }
     }
     let lookup = Lookup { shard, term, namespace, keys, owner, deadline };
 
     let Hits { manifests, blocks } = lookup.find(request.manifest_bytes);
-    // A block is useless without those before it, so earlier slabs count as used later, and are evicted last. This call
-    // leaves one millisecond for each key of the prompt that follows in further calls.
+    // A block is useless without those before it, so the end of a prompt must be evicted first. The last slab gets
+    // `used` as its time of use, and each earlier one a millisecond more. A long prompt continues in further calls. So
+    // `used` lies a millisecond in the future for each of their keys, which ranks these slabs above theirs.
     let following_keys = request.following.min(u16::MAX.into());
     let used = shard.hosted.log_now()?.after(Duration::from_millis(following_keys.into()));
     shard.leases.touch_in_order(&slabs_of(&blocks), used);
@@ -176,6 +183,7 @@ pub(crate) async fn lookup(
     // The client releases a pin right after its block load, so a pin frees memory sooner than a lease. The leader
     // therefore pins while writers or loads from disk need memory.
     let hits_leased = request.lease_hits && disk_wait == DiskWait::None && !shard.eviction.writers_wait();
+    // A part has a key of its own, which may hash to any shard. Only a sole shard is sure to know all parts.
     let finds_parts = hits_leased && !manifests.is_empty() && groups.shards.len() == 1;
     let search = if finds_parts { Some(PartSearch { group, used }) } else { None };
     let (to_lease, pinned) = match pin_for {

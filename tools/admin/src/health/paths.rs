@@ -21,6 +21,8 @@ pub(super) fn problems(directory: &v1::StatusReply) -> Vec<String> {
         // `peers` are the data nodes that have reported this path. Only the reports of running ones count.
         let peers: Vec<String> = path.peers.iter().filter(|it| running(**it).is_some()).map(u64::to_string).collect();
         if !peers.is_empty() {
+            // The holders of a value must reach each other to commit it. Grants therefore avoid putting copies on both
+            // nodes of such a pair, which the message calls sharing no new values.
             let nodes = if peers.len() == 1 { "node" } else { "nodes" };
             problems.push(format!(
                 "{at} does not answer data {nodes} {}: they share no new values while other nodes can take the copies; check the route, firewall and MTU between them",
@@ -31,7 +33,8 @@ pub(super) fn problems(directory: &v1::StatusReply) -> Vec<String> {
     problems
 }
 
-/// Returns one sentence per rail of a data node that moves no data.
+/// Returns one sentence per faulty rail of a data node. A *missing* rail is named in the setting `fabric.rails`, but
+/// has had no address since the node started, and so has no number. The others are down, or reported by clients.
 pub(super) fn failed_rails(node: &v1::NodeStatusReply) -> impl Iterator<Item = String> {
     let missing = node.missing_rails.iter().map(|name| {
         format!("the rail {name} of data node {} has no address: check its link, and fabric.rails", node.node)
@@ -39,6 +42,8 @@ pub(super) fn failed_rails(node: &v1::NodeStatusReply) -> impl Iterator<Item = S
     let failed = node.rails.iter().enumerate().filter_map(|(number, rail)| {
         let fault = match (rail.is_down, rail.fails_clients) {
             (true, _) => "has no link or no address: check its cable and its switch port",
+            // The node sees a link, but a client has reported the rail as failed or slow. The status does not name that
+            // client, so the message points to the clients' logs.
             (false, true) => {
                 "moves no data for some clients, or far less than the others: check its speed and MTU, the switches, and the cards of the clients that log it"
             }

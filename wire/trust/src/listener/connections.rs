@@ -3,6 +3,8 @@
 //! The limiter admits connections by authenticated role and tracks each client's usage across its connections. A
 //! bounded number of over-limit connections stay open briefly to receive a refusal; the rest are closed. Meta nodes are
 //! always admitted, so clients cannot partition a Raft group.
+//!
+//! A *budget* here is a counter with a limit. Taking from it yields a *permit*, which gives the amount back on drop.
 
 use super::budget::{Budget, BudgetPermit, OverLimit};
 use crate::{
@@ -29,6 +31,11 @@ use tokio::time::Instant;
 pub const CONNECTIONS: &str = "quarry_listener_connections";
 /// The counter of refused connections, with the labels `listener` and `resource`.
 pub const CONNECTIONS_REFUSED: &str = "quarry_listener_connections_refused_total";
+/// The counter of admitted connections that the listener has closed. Its label `why` is one of:
+///
+/// - `expired`: the client's certificate has expired.
+/// - `hello`: the client did not send the HTTP/2 preface in time.
+/// - `reply`: the client did not read a reply in time.
 pub(crate) const CONNECTIONS_CUT: &str = "quarry_listener_connections_cut_total";
 
 /// The connection budgets and client accounts of one listener.
@@ -62,11 +69,13 @@ pub(crate) struct ConnectionState {
     pub(crate) account: Arc<Account>,
     /// Set for an over-limit connection. Every call on it receives this refusal.
     pub(crate) refusal: Option<Refusal>,
+    /// Limits the connection's multiplexed streams: long-lived gRPC streams that each carry many small calls.
     pub(crate) multiplexed_streams: Arc<Budget>,
     replies: Mutex<Replies>,
 }
 
-/// Start times of the replies being sent, by id.
+/// Start times of the replies being sent, by id. A call holds its permits until its reply is sent, so a client that
+/// stops reading would hold them forever. The listener closes its connection instead.
 #[derive(Default)]
 struct Replies {
     next: u64,

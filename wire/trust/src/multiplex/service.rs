@@ -1,5 +1,9 @@
 //! The gRPC service that accepts multiplexed streams, each of which carries many calls. A node's server calls it once
 //! per stream, and it starts a `Session` for that stream.
+//!
+//! Small calls share a stream because a message on it costs about a third of the CPU time of a separate gRPC call. The
+//! listener checks and counts only the call that opens the stream. So this service has the means to do that for each
+//! call on it.
 
 use super::{peer::Peer, session::Session};
 use crate::{guard::Caller, limits::Limits, listener::admission::Admission, scope::Scope, stream::Connection};
@@ -21,11 +25,13 @@ use tower::Service;
 /// The `Multiplex` service. Created by [`crate::ListenerPolicy::multiplexer`].
 #[derive(Clone)]
 pub struct Multiplexer {
+    /// The handlers of the calls.
     pub(crate) services: Arc<dyn Dispatch>,
     pub(crate) telemetry: Telemetry,
     pub(crate) counters: Counters,
+    /// Limits the number, duration and buffered bytes of the calls in flight.
     pub(crate) admission: Admission,
-    /// `None` in a fake, which authenticates no caller.
+    /// Confines a client to the namespaces that its certificate lists. `None` in a fake, which authenticates no caller.
     pub(crate) scope: Option<Scope>,
     pub(crate) stop: CancellationToken,
 }
@@ -34,9 +40,10 @@ impl Multiplexer {
     /// The service for a test double without a [`crate::ListenerPolicy`]. It has the default limits.
     #[must_use]
     pub fn for_fake(services: Arc<dyn Dispatch>) -> Self {
+        let first_call_id = 0;
         Self {
             services,
-            telemetry: Telemetry::new(0),
+            telemetry: Telemetry::new(first_call_id),
             counters: Counters::default(),
             admission: Admission::new(Limits::default()),
             scope: None,

@@ -77,9 +77,13 @@ pub(super) fn transfers(args: &TransferArgs) -> Transfers {
     transfers
 }
 
+/// Checks the arguments, connects, and makes one job for each file or object of the sources. It copies nothing yet. A
+/// source that cannot be read becomes a failed job, so that the others still run.
 pub(super) async fn plan(args: &CopyArgs, format: Format) -> Result<Plan, Failure> {
     let locations = args.paths.iter().map(|path| Location::parse(path)).collect::<Result<Vec<_>, _>>()?;
     let (destination, sources) = locations.split_last().expect("the parser requires a path");
+    // As with Unix `cp`, copying `a` to the folder `b` makes `b/a`. With `-T` (`no_target_directory`), `b` itself
+    // becomes the copy.
     let into_folder = !args.no_target_directory && (sources.len() > 1 || destination.is_folder());
     check(&args.transfer, sources, destination)?;
     if sources.len() > 1 && (args.range.is_some() || args.no_target_directory) {
@@ -91,6 +95,7 @@ pub(super) async fn plan(args: &CopyArgs, format: Format) -> Result<Plan, Failur
     let (client, namespaces) = open_all(&args.transfer, &locations).await?;
     let mut jobs = Vec::new();
     let mut names = Vec::new();
+    // For each job, what `Markers::find` needs to match the markers with their parts.
     let mut places = Vec::new();
     for source in sources {
         let above = if into_folder { source.name() } else { b"" };
@@ -109,7 +114,8 @@ pub(super) async fn plan(args: &CopyArgs, format: Format) -> Result<Plan, Failur
             let (shown, target) = target(destination, &join(above, &relative), &namespaces);
             let plan = source.and_then(|source| Ok((source, target?)));
             jobs.push(Job { name: printable(&name), plan });
-            places.push(Place { target: shown.clone(), listed: stat, is_named: relative.is_empty() });
+            let is_on_command_line = relative.is_empty();
+            places.push(Place { target: shown.clone(), listed: stat, is_named: is_on_command_line });
             names.push((name, shown));
         }
     }
@@ -165,7 +171,7 @@ fn check_clashes(jobs: &[Job]) -> Result<(), rules::Clash> {
     for job in jobs {
         let Ok((source, target)) = &job.plan else { continue };
         let Some(location) = target.location() else { continue };
-        // An object that is its own target is only compared.
+        // Copying an object onto itself is no clash. The transfer finds the same bytes there, and counts it as copied.
         if let (Source::Object(from, key), Target::Object(to, _)) = (source, target)
             && from.location(key) != location
         {
@@ -295,7 +301,9 @@ pub(super) async fn objects_in(
         // The first failure sets the exit code.
         entries.insert(0, failed(&prefix, failure.clone().of_listing()));
     }
-    // An object may have the name of the folder. If the listing is complete and empty, the caller tries that itself.
+    // The source `m` means both the objects under `m/` and an object `m`, which the listing omits. The source `m/`
+    // means only the former, and `is_folder` tests for such a spelling. If the listing is complete and empty, `expand`
+    // treats `m` as a single object, so it needs no `stat` here.
     let has_entries = !stats.is_empty() || !entries.is_empty();
     if has_entries && !source.is_folder() {
         match listing.objects.stat(folder).await {
@@ -308,6 +316,7 @@ pub(super) async fn objects_in(
         let key = stat.key.as_str();
         let name = name(key);
         let relative = relative(key);
+        // The state is `None` if only the origin knows the object.
         let needs_origin = !stat.cached && matches!(stat.state, None | Some(UploadState::Uploaded));
         let source = match &listing.origin_failure {
             // The origin has just failed, and each attempt to read from it would take a whole timeout.

@@ -19,7 +19,7 @@ pub(super) struct Listing<'a> {
     pub(super) objects: Objects,
     /// Why the origin's objects are missing.
     pub(super) origin_failure: Option<Failure>,
-    /// Whether subfolders stand for their keys.
+    /// Whether a page names each subfolder once, instead of listing the objects in it.
     pub(super) is_by_folder: bool,
     prefix: &'a [u8],
     after: Option<ObjectKey>,
@@ -40,7 +40,9 @@ impl<'a> Listing<'a> {
         let limit = limit.min(LIST_PAGE);
         let page = match self.page(limit).await {
             Err(ObjectError::Origin(failure)) => {
-                // A folder that is not mounted is an outage too, but a refusal does not pass by waiting.
+                // `Code::Unavailable` says that a later try may succeed. That includes a missing bucket or folder
+                // (`NoContainer`), since a folder may just not be mounted. A refusal, such as denied access, would
+                // recur.
                 let is_outage = matches!(failure.kind, OriginFailureKind::Unavailable | OriginFailureKind::NoContainer);
                 let code = if is_outage { Code::Unavailable } else { Code::Error };
                 let message = format!("the objects that only the origin has are missing: {failure}");
@@ -84,7 +86,7 @@ pub(super) async fn with_notice<T>(is_wanted: bool, call: impl Future<Output = T
     call.await
 }
 
-/// The failure of an object that Quarry cannot read.
+/// The failure for an object of the origin that a listing has left out, usually because its name is no valid key.
 pub(super) fn left_out_failure(left_out: &LeftOut) -> Failure {
     Failure::error(printable(&format!("left out: {}", left_out.why)))
         .hint("use the origin's own tools to copy or rename it")

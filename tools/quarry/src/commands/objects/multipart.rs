@@ -1,4 +1,4 @@
-//! `multipart ls` and `multipart abort`.
+//! `multipart ls` and `multipart abort`: list or abort the open multipart uploads of a namespace.
 
 use crate::{
     cli::{InNamespace, KeyForm, MultipartCommand},
@@ -20,19 +20,23 @@ use quarry_wire::units::millis;
 use serde_json::{Value, json};
 use std::{ffi::OsString, os::unix::ffi::OsStrExt as _};
 
+/// These commands never print keys in hexadecimal.
+const KEYS_AS_TEXT: KeyForm = KeyForm { key_hex: false };
+
 pub(crate) async fn multipart(command: MultipartCommand, format: Format) -> Result<(), Failure> {
     match command {
         MultipartCommand::Ls { prefix, namespace } => {
             let (client, _, uploads) = list(&namespace, prefix).await?;
             close(client).await;
             let rows = uploads.iter().map(|upload| Ok(describe(upload)));
-            report(&KeyForm::default(), &keys(&uploads), stream::iter(rows), format).await
+            report(&KEYS_AS_TEXT, &keys(&uploads), stream::iter(rows), format).await
         }
-        MultipartCommand::Abort { key, prefix, upload, older_than, namespace } => {
+        MultipartCommand::Abort { key, prefix, upload: wanted_version, older_than, namespace } => {
             let (client, objects, mut uploads) = list(&namespace, key.clone().or(prefix)).await?;
+            // Each given option narrows the choice. `--upload` names one upload by its version.
             uploads.retain(|it| {
                 key.as_ref().is_none_or(|key| key.as_bytes() == it.key.as_str().as_bytes())
-                    && upload.as_ref().is_none_or(|version| *version == it.version.to_string())
+                    && wanted_version.as_ref().is_none_or(|version| *version == it.version.to_string())
                     && older_than.is_none_or(|age| it.began.elapsed().is_ok_and(|elapsed| elapsed > age))
             });
             let rows = stream::iter(&uploads).map(|upload| abort(&objects, upload)).buffered(CALLS_MAX);
@@ -40,7 +44,7 @@ pub(crate) async fn multipart(command: MultipartCommand, format: Format) -> Resu
                 Some(key) if uploads.is_empty() => {
                     Err(Failure::new(Code::NotFound, format!("{} has no such open upload", key.display())))
                 }
-                _ => report(&KeyForm::default(), &keys(&uploads), rows, format).await,
+                _ => report(&KEYS_AS_TEXT, &keys(&uploads), rows, format).await,
             };
             close(client).await;
             result
@@ -48,10 +52,12 @@ pub(crate) async fn multipart(command: MultipartCommand, format: Format) -> Resu
     }
 }
 
+/// Connects, and lists all open uploads whose keys begin with `prefix`.
 async fn list(
     namespace: &InNamespace,
     prefix: Option<OsString>,
 ) -> Result<(Client, Objects, Vec<MultipartStat>), Failure> {
+    // With `Series`, `--timeout` applies to each call, and not to the whole command.
     let client = connect(&namespace.connect, DeadlineScope::Series).await?;
     let objects = client.objects(&namespace.namespace).await?;
     let prefix = prefix.unwrap_or_default();

@@ -38,7 +38,8 @@ const CANDIDATES_MAX: usize = 256;
 /// A job of this size takes no values from a further slab. Its values share one new slab, and thus one age for
 /// eviction, so only small slabs are merged.
 const MERGE_BYTES: u64 = 1 << 20;
-/// One step evicts for at most 1/N of the targets' memory. Leased victims then share one wait for their quarantine.
+/// One step stops choosing victims once it has freed the shard's memory on the targets divided by this. It evicts for
+/// many values at once, so that leased victims share one wait for their quarantine.
 const EVICTION_DIVISOR: u64 = 16;
 /// Limits of one eviction, so that it fits in a command and applies within a few milliseconds.
 const VICTIMS_MAX: usize = 256;
@@ -48,9 +49,10 @@ const VICTIM_SLOTS_MAX: usize = 16_384;
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Limits {
-    /// The configured watermarks. A low watermark of 0 turns eviction off, and a drain then neither evicts nor drops.
+    /// The watermarks of the configuration. If the low one is 0, eviction is off, and a drain neither evicts nor drops.
     pub configured: Watermarks,
-    /// The watermarks in effect.
+    /// The watermarks that eviction uses now. The defaults fall while writes are slow, so these may be below
+    /// `configured`.
     pub watermarks: Watermarks,
     /// Maximum size of a slab in bytes. One slot is always allowed.
     pub job_bytes: u64,
@@ -141,10 +143,10 @@ impl Shard {
         let rooms = self.room();
         let Backlog { groups, victims, .. } = backlog;
         loop {
-            groups.retain(|_, sources| !sources.is_empty());
-            let (group, sources) = groups
+            groups.retain(|_, slabs_to_move| !slabs_to_move.is_empty());
+            let (group, slabs_to_move) = groups
                 .iter_mut()
-                .max_by_key(|(group, sources)| (group.is_last, sources.last().map(|it| it.recency)))?;
+                .max_by_key(|(group, slabs_to_move)| (group.is_last, slabs_to_move.last().map(|it| it.recency)))?;
             let planner = Planner {
                 shard: self.id,
                 slabs: &self.slabs,
@@ -154,6 +156,8 @@ impl Shard {
                 policies: self,
                 movable: &|place| self.movable(place),
                 grants_issued: self.grants_issued(),
+                // As in regular eviction, a shard keeps headroom while a writer has an open grant (`is_written`). An
+                // idle shard leaves that memory to the other shards, if there are any.
                 keeps_headroom: self.settings.shards == 1 || self.is_written(),
                 meta,
                 at,
@@ -162,7 +166,7 @@ impl Shard {
                 group,
                 last_used: &last_used,
             };
-            if let Some(step) = planner.step(sources, victims) {
+            if let Some(step) = planner.step(slabs_to_move, victims) {
                 let nodes = group.holders.iter().copied().filter(|node| self.is_drained(*node)).collect();
                 return Some(Planned { nodes, step });
             }
@@ -208,6 +212,7 @@ struct Planner<'a> {
 
 /// The nodes that can take part in a move.
 struct Nodes {
+    /// The holder that sends the values.
     source: NodeId,
     /// The holders that keep their copy.
     staying: Vec<NodeId>,
@@ -218,38 +223,41 @@ struct Nodes {
 }
 
 impl Planner<'_> {
-    /// Returns `None` after it has only removed outdated values from `sources`.
-    fn step(&self, sources: &mut Vec<Source>, victims: &mut Vec<Recency>) -> Option<Step> {
-        let NextValues { values, seen } = self.next_values(sources);
+    /// Each of `slabs_to_move` lists the group's values in one slab. Both lists are used from the end: `slabs_to_move`
+    /// ends with its hottest slab, and `victims` with its coldest.
+    ///
+    /// Returns `None` after it has only removed outdated values from `slabs_to_move`.
+    fn step(&self, slabs_to_move: &mut Vec<Source>, victims: &mut Vec<Recency>) -> Option<Step> {
+        let NextValues { values, seen } = self.next_values(slabs_to_move);
         if values.is_empty() {
-            consume(sources, seen);
+            consume(slabs_to_move, seen);
             return None;
         }
         let step = match self.nodes() {
             Ok(nodes) => match self.job(&nodes, values) {
                 Some(job) => Step::Move(Box::new(job)),
-                None => self.make_room(&nodes, sources, victims)?,
+                None => self.make_room(&nodes, slabs_to_move, victims)?,
             },
             Err(obstacle) => Step::Leave(obstacle),
         };
         if matches!(step, Step::Leave(_)) {
-            sources.clear();
+            slabs_to_move.clear();
         }
         Some(step)
     }
 
     /// Examines the values for one job, beginning with the most recently used slab.
-    fn next_values(&self, sources: &[Source]) -> NextValues {
+    fn next_values(&self, slabs_to_move: &[Source]) -> NextValues {
         let values_max =
             usize::try_from(self.limits.job_bytes / self.slot()).unwrap_or(usize::MAX).clamp(1, CANDIDATES_MAX);
         let mut values = Vec::new();
         let mut seen = 0;
-        for source in sources.iter().rev() {
+        for to_move in slabs_to_move.iter().rev() {
             if seen == values_max || seen as u64 * self.slot() >= MERGE_BYTES {
                 break;
             }
-            let grant = GrantId { shard: self.shard, sequence: source.recency.slab };
-            for slot in source.slots.iter().take(values_max - seen) {
+            let grant = GrantId { shard: self.shard, sequence: to_move.recency.slab };
+            for slot in to_move.slots.iter().take(values_max - seen) {
                 seen += 1;
                 let place = SlotRef { grant, slot: *slot };
                 if let Some(resolved) = (self.movable)(place)
@@ -268,8 +276,8 @@ impl Planner<'_> {
         let fails = |node: &NodeId| limits.failing.contains(node);
         let holders = || group.holders.iter().copied();
         // The source varies, which spreads the load and lets a retry avoid a damaged copy.
-        let sources = holders().filter(|node| !fails(node) && !limits.incapable.contains(node));
-        let Some(source) = sources.max_by_key(|node| score(self.grants_issued, *node, 1 << 20)) else {
+        let senders = holders().filter(|node| !fails(node) && !limits.incapable.contains(node));
+        let Some(source) = senders.max_by_key(|node| score(self.grants_issued, *node, 1 << 20)) else {
             let incapable = || holders().next().map_or(Obstacle::NoTarget, Obstacle::Incapable);
             return Err(holders().find(fails).map_or_else(incapable, Obstacle::Failing));
         };
@@ -328,9 +336,9 @@ impl Planner<'_> {
         Some(Job { plan, source: nodes.source, targets, group: group.clone(), consumed })
     }
 
-    /// The least harmful way to get room for the next values. `None` if it has used up `sources` without finding a slab
-    /// that it may drop.
-    fn make_room(&self, nodes: &Nodes, sources: &mut Vec<Source>, victims: &mut Vec<Recency>) -> Option<Step> {
+    /// The least harmful way to get room for the next values. `None` if it has used up `slabs_to_move` without finding
+    /// a slab that it may drop.
+    fn make_room(&self, nodes: &Nodes, slabs_to_move: &mut Vec<Source>, victims: &mut Vec<Recency>) -> Option<Step> {
         let Self { limits, group, .. } = *self;
         let full: BTreeSet<NodeId> =
             nodes.staying.iter().chain(&nodes.candidates).copied().filter(|node| !self.has_room(*node)).collect();
@@ -350,7 +358,7 @@ impl Planner<'_> {
         if !group.is_last || limits.configured.low == 0 || nodes.staying.iter().any(|node| full.contains(node)) {
             return Some(Step::Leave(Obstacle::NoRoom));
         }
-        let colder = self.colder_slabs(&full, sources, victims);
+        let colder = self.colder_slabs(&full, slabs_to_move, victims);
         if !colder.is_empty() {
             return Some(Step::Evict(colder));
         }
@@ -359,9 +367,9 @@ impl Planner<'_> {
         }
         let mut dropped = Batch::default();
         while !dropped.is_full()
-            && let Some(source) = sources.pop()
+            && let Some(to_move) = slabs_to_move.pop()
         {
-            if let Some(slab) = self.unused_since(source.recency) {
+            if let Some(slab) = self.unused_since(to_move.recency) {
                 dropped.push(slab);
             }
         }
@@ -369,17 +377,22 @@ impl Planner<'_> {
     }
 
     /// Takes the coldest slabs on `targets` from `victims`, each for values that are hotter than it.
-    fn colder_slabs(&self, targets: &BTreeSet<NodeId>, sources: &[Source], victims: &mut Vec<Recency>) -> Vec<GrantId> {
+    fn colder_slabs(
+        &self,
+        targets: &BTreeSet<NodeId>,
+        slabs_to_move: &[Source],
+        victims: &mut Vec<Recency>,
+    ) -> Vec<GrantId> {
         let bytes_max = targets.iter().map(|node| self.room(*node).lent).sum::<u64>() / EVICTION_DIVISOR;
         let mut chosen = Batch::default();
         let mut on_other_nodes = Vec::new();
         let mut needed = 0;
         let mut freed = 0;
-        for source in sources.iter().rev() {
-            needed += source.slots.len() as u64 * self.slot();
+        for to_move in slabs_to_move.iter().rev() {
+            needed += to_move.slots.len() as u64 * self.slot();
             while freed < needed
                 && !chosen.is_full()
-                && let Some(victim) = victims.pop_if(|victim| *victim < source.recency)
+                && let Some(victim) = victims.pop_if(|victim| *victim < to_move.recency)
             {
                 let Some(slab) = self.unused_since(victim) else { continue };
                 let rows = slab.grant.holders.iter().zip(&slab.slots);
@@ -442,18 +455,30 @@ impl Planner<'_> {
         let draining = &self.limits.draining_extents;
         let usable = self.memory.slot_bytes_now(node, self.slot(), draining, u64::MAX);
         let slots = (usable + self.memory.slot_bytes_gained(node, self.slot(), draining, time)) / self.slot();
+        slots.saturating_sub(self.reserved_bytes(node).div_ceil(self.slot()))
+    }
+
+    /// The bytes that a move must leave free on `node`.
+    fn reserved_bytes(&self, node: NodeId) -> u64 {
+        // Another extent can restore the headroom without eviction, and a draining node takes no new values.
+        if self.can_borrow(node) || self.memory.is_drained(node) {
+            return 0;
+        }
+        // A watermark counts thousandths of the shard's memory on the node. `part` turns it into bytes.
         let room = self.room(node);
-        let Limits { configured, watermarks, .. } = self.limits;
-        let reserve = if self.can_borrow(node) || self.memory.is_drained(node) {
-            0
-        } else if !self.group.is_last {
-            room.part(configured.high.max(Watermarks::default().high))
-        } else if self.keeps_headroom {
-            room.part(watermarks.low).max(room.part(configured.low).min(self.slot() * HEADROOM_SLOTS))
-        } else {
-            0
-        };
-        slots.saturating_sub(reserve.div_ceil(self.slot()))
+        let Limits { configured, watermarks: in_effect, .. } = self.limits;
+        if !self.group.is_last {
+            // Eviction frees memory up to the high watermark, so only what lies beyond is spare for a second copy.
+            // The default is the minimum, also if eviction is off.
+            return room.part(configured.high.max(Watermarks::default().high));
+        }
+        if !self.keeps_headroom {
+            return 0;
+        }
+        // A last copy may take all but what would start an eviction. That starts below the low watermark in effect.
+        // It also keeps a few whole slots free, though never more than the configured low watermark.
+        let few_slots = room.part(configured.low).min(self.slot() * HEADROOM_SLOTS);
+        room.part(in_effect.low).max(few_slots)
     }
 }
 
