@@ -14,8 +14,8 @@ use crate::{
 use quarry_fabric::{ClientEndpoint, FabricAddress, FabricError, LocalBuffer, Memory, OperationError, RemoteSpan};
 use quarry_proto::v1;
 use quarry_wire::{ids::NodeId, limits::REGION_BYTES_MIN};
-use std::time::Duration;
-use tokio::time::{Instant, sleep_until};
+use std::{pin::pin, time::Duration};
+use tokio::time::{Instant, timeout_at};
 
 /// A rail that takes this many times as long as another is better left unused.
 pub(crate) const SLOWER_MAX: u32 = 8;
@@ -115,9 +115,9 @@ impl RailProber<'_> {
         Ok(Connection { reader: open()?, writer: open()?, targets })
     }
 
-    /// Times `own` and a working rail of the same rank side by side. Returns why `own` is too slow, if it is.
+    /// Times `own` and a working rail of the same rank side by side. Returns why `own` has failed, if it has.
     ///
-    /// `None` lets `own` pass. Either its transfers ended within the allowed time, or no comparison was possible,
+    /// `None` lets `own` pass. Either its transfers succeeded within the allowed time, or no comparison was possible,
     /// because there is no other such rail or that one failed its own transfers.
     async fn compare(&self, own: &Connection, comparison: Comparison) -> Option<String> {
         let rail = own.targets.read.rail;
@@ -131,22 +131,49 @@ impl RailProber<'_> {
         if reference.reach(Instant::now() + self.limit).await.iter().any(Result::is_err) {
             return None;
         }
-        let began = Instant::now();
-        let allowance = async {
-            reference.exchange(began + COMPARISON_LIMIT).await.ok()?;
-            let took = began.elapsed();
-            let allowed = allowed_time(took, comparison);
-            sleep_until(began + allowed).await;
-            Some(format!(
-                "it is far slower than rail {other}, which took {took:.0?} for what it has not moved in {allowed:.0?}"
-            ))
-        };
-        tokio::select! {
-            biased;
-            // The result is ignored: an error or a timeout before the allowed time is over also passes.
-            _ = own.exchange(began + COMPARISON_LIMIT) => None,
-            why = allowance => why,
+        let deadline = Instant::now() + COMPARISON_LIMIT;
+        race(own.exchange(deadline), reference.exchange(deadline), other, comparison).await
+    }
+}
+
+/// Runs the transfers of the probed rail, `own`, beside the `reference` on rail `other`. Returns why the probed rail has
+/// failed, if it has. It passes if the reference fails, because the node or this host is then the likelier cause.
+async fn race(
+    own: impl Future<Output = Result<(), OperationError>>,
+    reference: impl Future<Output = Result<(), OperationError>>,
+    other: u32,
+    comparison: Comparison,
+) -> Option<String> {
+    let began = Instant::now();
+    let mut own = pin!(own);
+    let mut reference = pin!(reference);
+    let reference_result = tokio::select! {
+        biased;
+        result = &mut own => {
+            let why = transfer_failure(result)?;
+            reference.await.ok()?;
+            return Some(why);
         }
+        result = &mut reference => result,
+    };
+    reference_result.ok()?;
+    let took = began.elapsed();
+    let allowed = allowed_time(took, comparison);
+    match timeout_at(began + allowed, own).await {
+        Ok(result) => transfer_failure(result),
+        Err(_) => Some(format!(
+            "it is far slower than rail {other}, which took {took:.0?} for what it has not moved in {allowed:.0?}"
+        )),
+    }
+}
+
+/// Judges transfers that ended within their allowed time.
+fn transfer_failure(result: Result<(), OperationError>) -> Option<String> {
+    match result {
+        Err(error @ OperationError::Failed { .. }) => Some(format!("a large transfer failed: {error}")),
+        // `COMPARISON_LIMIT` ends before the allowed time only if the reference is slow too. The remaining errors arise
+        // on this host. Neither says anything about the rail.
+        _ => None,
     }
 }
 
@@ -227,6 +254,24 @@ mod tests {
         let allowed = |comparison| [1, 50].map(|ms| allowed_time(Duration::from_millis(ms), comparison).as_millis());
         assert_eq!(allowed(Comparison::Lenient), [100, 400]);
         assert_eq!(allowed(Comparison::Strict), [50, 200]);
+    }
+
+    async fn transfer(millis: u64, result: Result<(), OperationError>) -> Result<(), OperationError> {
+        tokio::time::sleep(Duration::from_millis(millis)).await;
+        result
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_rail_fails_a_comparison_by_lag_or_by_an_error_but_only_beside_a_working_rail() {
+        let fails = async |own, reference| race(own, reference, 1, Comparison::Lenient).await.is_some();
+        let broken = || Err(OperationError::Failed { errno: 104, provider_errno: 0, text: "reset".to_owned() });
+        assert!(!fails(transfer(390, Ok(())), transfer(50, Ok(()))).await);
+        assert!(fails(transfer(410, Ok(())), transfer(50, Ok(()))).await);
+        for millis in [10, 100] {
+            assert!(fails(transfer(millis, broken()), transfer(50, Ok(()))).await);
+            assert!(!fails(transfer(millis, broken()), transfer(50, broken())).await);
+        }
+        assert!(!fails(transfer(4000, Err(OperationError::Deadline)), transfer(1000, Ok(()))).await);
     }
 
     #[test]
