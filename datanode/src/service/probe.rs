@@ -59,7 +59,7 @@ impl DataProbe {
             return Err(forgotten.to_owned());
         }
         if self.0.store.is_stopping() {
-            return Err("the node is draining".to_owned());
+            return Err("the node is shutting down".to_owned());
         }
         if let Some(serial) = self.0.view.revoked() {
             return Err(format!("certificate {serial}, which the node signs under, is revoked"));

@@ -37,10 +37,10 @@ impl ServiceManager {
         }
     }
 
-    /// Reports that the node is draining. Watchdog pings continue.
+    /// Reports that the node is shutting down. Watchdog pings continue.
     pub(crate) fn stopping(&self) {
         self.stopping.store(true, Ordering::Relaxed);
-        notify(&[NotifyState::Stopping, NotifyState::Status("the node is draining")]);
+        notify(&[NotifyState::Stopping, NotifyState::Status("the node is shutting down")]);
     }
 }
 
