@@ -127,6 +127,15 @@ async fn transfer_all(cluster: &TestCluster, to: Member) {
     }
 }
 
+/// Asserts that the upgrade cannot finish while only meta node 1 is updated, whichever release leads.
+async fn assert_finish_refused(cluster: &TestCluster) {
+    for leader in [Member::Meta(2), Member::Meta(1)] {
+        transfer_all(cluster, leader).await;
+        let refused = cluster.raft_admin(&["finish-upgrade"]).await;
+        assert!(refused.code == Some(1) && refused.stderr.contains("must be updated"), "{refused:?}");
+    }
+}
+
 /// Asserts that a durable namespace cannot be created, and waits for a refusal that contains `advice`.
 async fn assert_durable_refused(cluster: &TestCluster, advice: &str) {
     let client = cluster.client_with(Options { timeout: Duration::from_secs(3), ..Options::default() }).await;
@@ -323,8 +332,7 @@ async fn a_cluster_with_objects_can_be_rolled_back_until_its_upgrade_is_finished
             put_all(&values, number..number + 1, BYTES).await;
         }
     }
-    let refused = cluster.raft_admin(&["finish-upgrade"]).await;
-    assert!(!refused.succeeded() && refused.stderr.contains("must be updated"), "{refused:?}");
+    assert_finish_refused(&cluster).await;
     for member in [Member::Meta(2), Member::Meta(3), FIRST, SECOND, THIRD] {
         installation.restart(&mut cluster, member, Build::New).await;
     }
@@ -421,8 +429,7 @@ async fn a_cluster_of_version_9_drops_digests_and_can_be_rolled_back_until_its_u
         assert!(hashes["groups"].as_array().unwrap().iter().all(|it| it["verdict"] == "same"), "{hashes}");
     }
     assert!(parts.iter().all(|part| part.attempt.is_none()));
-    let refused = cluster.raft_admin(&["finish-upgrade"]).await;
-    assert!(!refused.succeeded() && refused.stderr.contains("must be updated"), "{refused:?}");
+    assert_finish_refused(&cluster).await;
     let backup = path(&cluster, "backup");
     Build::Cold.run(&cluster, "raft-admin", &["snapshot", "save", &backup]).await.expect_success();
     for member in [Member::Meta(2), Member::Meta(3), FIRST, SECOND, THIRD] {
@@ -491,8 +498,7 @@ async fn a_cluster_of_version_10_uploads_checkpoints_through_a_rollback_and_its_
         let hashes = cluster.raft_admin(&["hash"]).await.expect_success();
         assert!(hashes["groups"].as_array().unwrap().iter().all(|it| it["verdict"] == "same"), "{hashes}");
     }
-    let refused = cluster.raft_admin(&["finish-upgrade"]).await;
-    assert!(!refused.succeeded() && refused.stderr.contains("must be updated"), "{refused:?}");
+    assert_finish_refused(&cluster).await;
     let backup = path(&cluster, "backup");
     Build::Tier.run(&cluster, "raft-admin", &["snapshot", "save", &backup]).await.expect_success();
     for member in [Member::Meta(2), Member::Meta(3), SECOND, THIRD] {

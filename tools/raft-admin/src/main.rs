@@ -5,6 +5,7 @@
 mod check;
 mod cluster_status;
 mod encryption;
+mod finish_upgrade;
 mod hash;
 mod leader;
 mod log;
@@ -177,7 +178,7 @@ async fn run(command: Command, format: Format) -> Result<ExitCode, Failure> {
         Command::Health(target) => health(&target, format).await,
         Command::Leader(command) => leader::run(command, format).await,
         Command::Drain { node, undo, target } => leader::drain(node, undo, &target, format).await,
-        Command::FinishUpgrade(target) => finish_upgrade(&target, format).await,
+        Command::FinishUpgrade(target) => finish_upgrade::run(&target, format).await,
         Command::Certificate(command) => trust::certificate(command, format).await,
         Command::Revocation(command) => trust::revocation(command, format).await,
         Command::Member(command) => member::run(command, format).await,
@@ -231,18 +232,6 @@ async fn found_instead_of(plan: &BootstrapPlan, trust: &Trust) -> Option<(usize,
         plural(shards, "shard")
     ));
     Some((metas.len(), shards))
-}
-
-async fn finish_upgrade(target: &ClusterArgs, format: Format) -> Result<ExitCode, Failure> {
-    let (metas, trust) = current_metas(target).await?;
-    // A node of an older build only replies that it does not know the call.
-    let explain = |error: admin::CallError| Failure::from(error).hint("every meta node must be updated and running");
-    let version = admin::finish_upgrade(&trust, &metas, target.timeout).await.map_err(explain)?;
-    line(match format {
-        Format::Json => json!({ "state_version": version }).to_string(),
-        Format::Text => format!("the cluster has state version {version}"),
-    })?;
-    Ok(ExitCode::SUCCESS)
 }
 
 /// The meta node addresses and TLS settings from the cluster file.
