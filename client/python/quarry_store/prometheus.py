@@ -12,6 +12,7 @@ from prometheus_client import REGISTRY, Counter, registry
 from prometheus_client.core import CounterMetricFamily
 
 from ._cluster.client import AsyncClient, Client
+from ._core.forks import ForkGuard
 from ._core.stats import BlockStats, Stats
 from .blocks import BlockClient
 from .errors import QuarryError
@@ -84,6 +85,8 @@ class Collector(registry.Collector):
 
 
 _exported: dict[int, Collector] = {}
+# In multiprocess mode, all counters of the library share one lock.
+_fork_guard = ForkGuard()
 
 
 def export(client: Source) -> None:
@@ -109,7 +112,6 @@ class _Mirror:
         self._counters: dict[_Family, Counter] = {}
         self._written: dict[_Series, float] = {}
         self._owner = os.getpid()
-        self._lock = threading.Lock()
 
     def start(self) -> None:
         threading.Thread(target=self._run, name="quarry-metrics", daemon=True).start()
@@ -124,7 +126,7 @@ class _Mirror:
         if os.getpid() != self._owner:
             return
         # The engine may have removed the folder before it exits.
-        with self._lock, suppress(OSError):
+        with _fork_guard.lock, suppress(OSError):
             for (family, labels), value in self._collector._sums().items():
                 if family not in self._counters:
                     self._counters[family] = Counter(family.name, family.help, family.labels, registry=None)

@@ -56,6 +56,32 @@ os.wait()
     assert len(set(output.splitlines())) == 2
 
 
+@pytest.mark.parametrize(("handler_seconds", "fork_timeout", "is_locked"), [(0.5, 60, False), (3600, 0.1, True)])
+def test_a_fork_waits_for_a_handler_unless_that_is_stuck(
+    handler_seconds: float, fork_timeout: float, is_locked: bool
+) -> None:
+    output = run_python(f"""
+import logging, os, threading, time
+from quarry_store._core import forks, logs
+forks._FORK_TIMEOUT = {fork_timeout}
+stream_lock, entered = threading.Lock(), threading.Event()
+class Slow(logging.Handler):
+    def emit(self, record):
+        with stream_lock:
+            entered.set()
+            time.sleep({handler_seconds})
+logging.basicConfig(handlers=[Slow()])
+logs.log_aside(logging.WARNING, "text")
+entered.wait()
+if os.fork() == 0:
+    print(stream_lock.locked(), flush=True)
+else:
+    os.wait()
+os._exit(0)
+""")
+    assert output == f"{is_locked}\n"
+
+
 def test_a_stuck_handler_costs_messages_and_no_puts(cluster: LocalCluster, namespace: Namespace) -> None:
     output = run_python(f"""
 import logging, sys, threading, quarry_store

@@ -15,6 +15,7 @@ from contextlib import suppress
 from functools import partial
 
 from .._native import open_log
+from .forks import ForkGuard
 
 _LEVELS = {logging.DEBUG: "debug", logging.INFO: "info"}
 _DIRECTIVE = re.compile(r"(\w+(::\w+)*=)?(off|error|warn|info|debug|trace)|quarry\w*(::\w+)*", re.ASCII)
@@ -28,6 +29,8 @@ _logger = logging.getLogger("quarry_store")
 _started: dict[int, object] = {}
 # These threads of `log_aside` may still be inside a handler.
 _waiting: list[threading.Thread] = []
+# A handler holds the lock of its stream while it writes.
+_fork_guard = ForkGuard()
 
 
 class _StandardError(logging.Handler):
@@ -49,11 +52,12 @@ class _StandardError(logging.Handler):
 
 def _log(level: int, message: str, *arguments: object, error: BaseException | None = None) -> None:
     """Logs as the logger does, but with `_StandardError` in the place of `logging.lastResort`."""
-    if _logger.hasHandlers():
-        _logger.log(level, message, *arguments, exc_info=error)
-    elif logging.lastResort and level >= logging.lastResort.level and _logger.isEnabledFor(level):
-        details = (type(error), error, error.__traceback__) if error else None
-        _StandardError().handle(_logger.makeRecord(_logger.name, level, "", 0, message, arguments, details))
+    with _fork_guard.lock:
+        if _logger.hasHandlers():
+            _logger.log(level, message, *arguments, exc_info=error)
+        elif logging.lastResort and level >= logging.lastResort.level and _logger.isEnabledFor(level):
+            details = (type(error), error, error.__traceback__) if error else None
+            _StandardError().handle(_logger.makeRecord(_logger.name, level, "", 0, message, arguments, details))
 
 
 def log_aside(level: int, message: str, *arguments: object, error: BaseException | None = None) -> None:
