@@ -267,7 +267,7 @@ async fn assert_intact(blocks: &Namespace, neighbours: &[Neighbour]) {
     }
 }
 
-/// A write region covers exactly its slab (`datanode/src/claims`), and lanes close at the end of their lifetime.
+/// A write region covers exactly its slab (`datanode/src/memory/claims`), and lanes close at the end of their lifetime.
 /// A closing lane also closes its claims, so this test cannot detect a claim that fails to expire at its TTL.
 #[tokio::test]
 async fn writers_killed_mid_write_damage_no_neighbour_and_leak_nothing() {

@@ -197,7 +197,7 @@ fn stopped(victim: Victim, held: &serde_json::Value, byte: u8) -> Stopped {
     }
 }
 
-/// Arming a higher token closes older overlapping claims *and their lanes* (`datanode/src/claims`, `lanes.rs`). If only
+/// Arming a higher token closes older overlapping claims *and their lanes* (`datanode/src/memory/claims`, `lanes.rs`). If only
 /// the write region were closed, the rest of the write would still arrive.
 #[tokio::test]
 async fn stopped_writer_cannot_reach_a_regranted_slab() {

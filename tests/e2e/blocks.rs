@@ -61,7 +61,10 @@ pub(crate) async fn load(
     let (buffers, outcome) = blocks.load(&keys(numbers.clone()), group).read_into(buffers).await;
     for ((block, buffers), ok) in numbers.zip(buffers).zip(&outcome.ok) {
         assert!(buffers.iter().map(|it| it.len()).eq(lengths.iter().copied()), "the caller gets its buffers back");
-        for (seed, mut buffer) in (block << 12..).zip(buffers).filter(|_| *ok) {
+        if !ok {
+            continue;
+        }
+        for (seed, mut buffer) in (block << 12..).zip(buffers) {
             let expected = pattern(seed, buffer.len());
             assert!(*buffer.bytes() == expected, "wrong bytes in block {block}");
         }

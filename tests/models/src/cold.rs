@@ -101,7 +101,7 @@ impl State {
     fn commit(&mut self, rules: Rules) -> Option<()> {
         let Proposal { node, term, until, .. } = self.proposal.take().filter(|it| it.is_logged)?;
         if !self.is_pinned && self.free_at.is_none() {
-            let pin = self.unpinned.filter(|_| rules != Rules::PinsForgotten);
+            let pin = if rules == Rules::PinsForgotten { None } else { self.unpinned };
             self.free_at = Some(until.max(quarantined(pin)).max(self.now));
             if self.horizon == 0 && self.unpinned.is_none() && self.free_at != Some(self.now) {
                 self.violation = Some(SLOW);

@@ -103,8 +103,8 @@ impl Model for Rules {
                 let is_equal = before.part.is_some_and(|(old, _)| {
                     before.pages[old] == before.pages[range] || *self == Self::EqualChecksumsShareAName
                 });
-                let name =
-                    before.part_name.filter(|_| is_equal && *self != Self::EqualBytesGetANewName).or(Some(range));
+                let keeps_name = is_equal && *self != Self::EqualBytesGetANewName;
+                let name = if keeps_name { before.part_name.or(Some(range)) } else { Some(range) };
                 (state.is_open[range], state.names[attempt]) = (false, name);
                 if before.part.is_some_and(|(old, _)| old > range) && *self != Self::LastRecordWins {
                     require(is_equal)?;

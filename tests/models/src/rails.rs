@@ -143,7 +143,8 @@ impl Model for Rules {
                 }
             }
             Action::Close => {
-                let rail = before.claim.filter(|_| before.is_writing)?;
+                require(before.is_writing)?;
+                let rail = before.claim?;
                 state.is_writing = false;
                 if before.rails[rail].write.is_none() || *self == Self::FailoverCountsAsDrained {
                     state.claim = None;

@@ -103,13 +103,17 @@ impl Model for Rules {
             Action::Delete => {
                 let is_kept =
                     *self == Self::DeleteKeepsTheEntry || *self == Self::DeleteSkipsANodeThatIsDown && before.is_down;
-                (state.current, state.memory, state.entry) = (None, None, before.entry.filter(|_| is_kept));
+                (state.current, state.memory) = (None, None);
+                if !is_kept {
+                    state.entry = None;
+                }
             }
             Action::Evict => state.memory = None,
             Action::Crash => (state.is_down, state.memory, state.load) = (true, None, None),
             Action::Restart => state.is_down = false,
             Action::Spill => {
-                let (version, bytes) = before.memory.filter(|_| !before.is_down)?;
+                require(!before.is_down)?;
+                let (version, bytes) = before.memory?;
                 (state.spill, state.disk) = (Some(version), bytes);
             }
             Action::Record => {
@@ -119,7 +123,8 @@ impl Model for Rules {
                 }
             }
             Action::Load => {
-                let version = before.entry.filter(|_| !before.is_down)?;
+                require(!before.is_down)?;
+                let version = before.entry?;
                 if before.disk == Some(version) || *self == Self::LoadTrustsTheDisk {
                     state.load = Some((version, before.disk));
                 } else {

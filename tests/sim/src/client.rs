@@ -160,8 +160,10 @@ impl Client {
         while Instant::now() < give_up {
             // Occasionally try a random node, whose view of the leadership may be stale.
             let random_node_per_mille = if self.reader { 20 } else { 100 };
-            let known = self.leaders.get(&shard).copied().filter(|_| !sim::chance(random_node_per_mille));
-            let node = known.unwrap_or_else(|| self.world.any_node());
+            let node = match self.leaders.get(&shard) {
+                Some(leader) if !sim::chance(random_node_per_mille) => *leader,
+                _ => self.world.any_node(),
+            };
             match self.world.call(node, &work).await {
                 Ok(done) => {
                     self.leaders.insert(shard, node);

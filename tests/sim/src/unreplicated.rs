@@ -53,7 +53,10 @@ impl Unreplicated {
                 self.apply_to_directory(DirectoryCommand::LendExtent { extent, shard });
             }
         }
-        for id in ids.into_iter().filter(|_| sim::chance(600)) {
+        for id in ids {
+            if !sim::chance(600) {
+                continue;
+            }
             let position = self.shards[&id].feed_position();
             if position < self.directory.feed_position() {
                 self.apply(id, ShardCommand::ApplyFeed(self.directory.feed_since(position, usize::MAX)));

@@ -170,7 +170,7 @@ impl Leader<'_> {
         if !rules.has(Mutant::HeadIgnoresFolderLock) {
             self.store.lock()?;
         }
-        let earlier = |life, mutant| self.shard.earlier(life, self.store.blob?).filter(|_| !rules.has(mutant));
+        let earlier = |life, mutant| if rules.has(mutant) { None } else { self.shard.earlier(life, self.store.blob?) };
         match (task, self.store.blob) {
             (Task::Staged { life, upload }, None) => {
                 Some(Task::NeedsLease(Request::Commit { life, upload, replaces: 0 }))

@@ -35,7 +35,10 @@ async fn random_faults(cluster: &Cluster, end: Instant) {
         random_fault(cluster, cluster.any_node()).await;
         for _ in 0..2 {
             sleep(sim::between(Duration::ZERO, pause_max)).await;
-            for node in cluster.nodes().filter(|_| sim::chance(700)) {
+            for node in cluster.nodes() {
+                if !sim::chance(700) {
+                    continue;
+                }
                 let mut store = node.store.borrow_mut();
                 if sim::chance(200) {
                     store.set_full(false);

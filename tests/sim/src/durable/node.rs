@@ -128,7 +128,10 @@ impl DataNode {
     }
 
     fn position(&self, shard: ShardId) -> Option<Position> {
-        self.positions.borrow().get(&shard).copied().filter(|_| self.world.mutant() != Some(Mutant::NoPositions))
+        if self.world.mutant() == Some(Mutant::NoPositions) {
+            return None;
+        }
+        self.positions.borrow().get(&shard).copied()
     }
 
     fn has_glitch(&self, per_mille: u64) -> bool {
@@ -279,9 +282,11 @@ impl DataNode {
         let held = self.position(shard);
         let attempt = |meta, deadline| {
             let request = session.request(self.id, report);
+            let mut moves = MovedPages::command(&request, |name| self.move_sources.borrow().get(name).copied());
             // A new leader does not know the moves of its predecessor.
-            let moves = MovedPages::command(&request, |name| self.move_sources.borrow().get(name).copied())
-                .filter(|_| !self.has_glitch(100));
+            if moves.is_some() && self.has_glitch(100) {
+                moves = None;
+            }
             let is_late = self.has_glitch(100);
             if is_late {
                 spawn_local(deliver_late(Rc::clone(&self.world), shard, request.clone(), moves.clone(), held));

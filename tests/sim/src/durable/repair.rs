@@ -15,7 +15,7 @@ use quarry_wire::{
     ids::{GrantId, ShardId, SlotIndex},
     page::{Page, PageName},
 };
-use std::{rc::Rc, time::Duration};
+use std::{collections::BTreeSet, rc::Rc, time::Duration};
 use tokio::{task::spawn_local, time::sleep};
 
 const INTERVAL: Duration = Duration::from_millis(700);
@@ -25,9 +25,15 @@ pub(super) async fn run(cluster: Rc<Cluster>, shard: ShardId) {
     let mut client = Client::internal(&cluster.world);
     loop {
         sleep(INTERVAL).await;
+        // Safety must not depend on the grace timers.
+        let mut in_grace = BTreeSet::new();
+        for node in cluster.nodes() {
+            if sim::chance(500) {
+                in_grace.insert(node.id);
+            }
+        }
         let limits = RepairLimits {
-            // Safety must not depend on the grace timers.
-            in_grace: cluster.nodes().map(|node| node.id).filter(|_| sim::chance(500)).collect(),
+            in_grace,
             avoid: cluster.unusable(0),
             room: cluster.nodes().filter_map(|node| Some((node.id, node.free_bytes()?))).collect(),
             pages_max: 6,

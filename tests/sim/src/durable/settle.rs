@@ -41,8 +41,10 @@ fn check_shard(cluster: &Cluster, state: &Shard) -> Result<(), String> {
         }
     }
     for node in cluster.nodes() {
-        let contents = node.store.borrow().contents().filter(|_| state.is_recovered(node.id));
-        let contents = contents.ok_or_else(|| format!("{} has not recovered in {shard}", node.id))?;
+        let contents = match node.store.borrow().contents() {
+            Some(contents) if state.is_recovered(node.id) => contents,
+            _ => return Err(format!("{} has not recovered in {shard}", node.id)),
+        };
         for Page { name, .. } in contents.pages(None, usize::MAX) {
             if values::shard_of(&name) == shard && !listed.contains(&(node.id, name.clone())) {
                 return Err(format!("Nothing leaks: {} keeps the unlisted {name}", node.id));

@@ -311,7 +311,9 @@ impl Store {
         if let Some(name) = known.intact.difference(&intact).next() {
             self.checks.violation(format!("Synced records survive: {node} restarts without {name}"));
         }
-        if let Some(name) = intact.intersection(&self.forgotten).next().filter(|_| !self.has_flipped_bits) {
+        if !self.has_flipped_bits
+            && let Some(name) = intact.intersection(&self.forgotten).next()
+        {
             self.checks.violation(format!("Synced records survive: {node} restarts with the forgotten {name}"));
         }
         self.checks.ledger().of(node).intact = intact;

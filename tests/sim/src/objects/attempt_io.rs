@@ -229,8 +229,9 @@ impl AttemptIo for SimIo {
 
     async fn put(&self, _: NodeId, _: Layout, commit: v1::CommitUploadRequest) -> ChangeResult {
         let upload = self.upload(&commit.target.expect("a put names its upload"));
-        let Some(bytes) = self.page().ok().filter(|_| !self.link.injects("older data node", 100)) else {
-            return reply(Outcome::Failed, Some(Kind::Unavailable));
+        let bytes = match self.page() {
+            Ok(bytes) if !self.link.injects("older data node", 100) => bytes,
+            _ => return reply(Outcome::Failed, Some(Kind::Unavailable)),
         };
         match self.link.write(move |origin| origin.put(&upload, bytes, commit.not_after_ms)).await {
             Ok((Commit::Created, etag)) => {

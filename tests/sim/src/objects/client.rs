@@ -221,7 +221,7 @@ impl ObjectClient {
             }
             (record, removals) => {
                 // The client takes no other version from the origin than that of the manifest.
-                let expected = record.filter(|_| self.overwrites).map(|record| record.id.version);
+                let expected = if self.overwrites { record.map(|record| record.id.version) } else { None };
                 let world = Rc::clone(&self.world);
                 let link = self.link.clone();
                 let cache = Rc::clone(&self.cache);

@@ -127,7 +127,10 @@ impl TierClient {
             spawn_local(leader::load(Rc::clone(&self.cluster), shard, keys.into_iter().collect()));
         }
         let header = frames::header(value.key, value.version);
-        for copy in value.copies.iter().filter(|_| asked_at.elapsed() < lease) {
+        for copy in &value.copies {
+            if asked_at.elapsed() >= lease {
+                break;
+            }
             if self.cluster.node(copy.region.node).verify(copy.incarnation, copy.offset, &header) {
                 self.cluster.world.checks.count("verified read");
             }
