@@ -64,8 +64,8 @@ run_long() {
     esac
 }
 
-# Runs the named suites, or all. Refuses at once what would otherwise fail, or be skipped, hours later.
-long() {
+# Refuses at once what would otherwise fail, or be skipped, hours later.
+check_long() {
     local suite program missing=() chosen=${*:-$long_suites}
     [ "$(id -u)" = 0 ] || missing+=(root)
     for suite in $chosen; do
@@ -79,6 +79,11 @@ long() {
         echo "tools/test: --long needs $(printf '%s\n' "${missing[@]}" | sort -u | paste -sd ' ')" >&2
         exit 1
     fi
+}
+
+# Runs the named suites, or all.
+long() {
+    local suite chosen=${*:-$long_suites}
     step emulators tools/emulators install
     # shellcheck disable=SC2046 # one word per suite
     step build tools/suites build $(tools/suites list)
