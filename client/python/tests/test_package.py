@@ -22,10 +22,9 @@ def test_the_readme_saves_and_resumes_a_model(own_cluster: LocalCluster, monkeyp
     monkeypatch.setenv("QUARRY_CLUSTER", str(own_cluster.file))
     subprocess.run([find_command(), "namespace", "create", "runs", "--class", "objects"], check=True)
     save, resume = code_blocks("README.md", "python")[1].split("step = ")
-    before = "import torch\nmodel = torch.nn.Linear(4, 4)\n"
     forget = "saved = model.weight.clone()\nmodel = torch.nn.Linear(4, 4)\n"
     after = "print(step, torch.equal(model.weight, saved))"
-    assert run_python(f"{before}{save}{forget}step = {resume}{after}") == "100 True\n"
+    assert run_python(f"{save}{forget}step = {resume}{after}") == "100 True\n"
 
 
 def test_the_readme_connects_vllm_as_the_guide_does() -> None:
