@@ -1,12 +1,27 @@
 """Fixtures. Every test talks to real processes."""
 
 import uuid
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 
 import pytest
 
 import quarry_store
 from quarry_store import Client, LocalCluster, Namespace
+
+REPORTED_LOG_LINES = 40
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item: pytest.Function) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """Adds the ends of the nodes' logs to the report of a failed test, because they are deleted with their cluster."""
+    report = yield
+    if report.failed:
+        for fixture in item.funcargs.values():
+            if isinstance(fixture, LocalCluster):
+                for log in sorted(fixture.file.parent.glob("*/log")):
+                    lines = log.read_text(errors="replace").splitlines()
+                    report.sections.append((f"the end of {log}", "\n".join(lines[-REPORTED_LOG_LINES:])))
+    return report
 
 
 @pytest.fixture(autouse=True)
