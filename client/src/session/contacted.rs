@@ -1,29 +1,34 @@
 //! Tracks which meta nodes replied during a leader search, for use in error messages.
 
 use crate::session::retry::Fault;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The meta nodes that one call contacted, by the result of their last attempt.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct ContactedNodes {
     replied: BTreeSet<String>,
-    unresponsive: BTreeSet<String>,
+    /// Each with the error of that attempt, which tells a dead node from a hanging one or a problem of this host.
+    unresponsive: BTreeMap<String, String>,
 }
 
 impl ContactedNodes {
     /// Records a failed attempt at `address`.
     pub(crate) fn record(&mut self, address: &str, fault: &Fault) {
-        let (add_to, remove_from) = match fault {
-            Fault::Refused(_) | Fault::Untrusted(_) => (&mut self.replied, &mut self.unresponsive),
-            Fault::Transport(_) | Fault::TimedOut => (&mut self.unresponsive, &mut self.replied),
-        };
-        remove_from.remove(address);
-        add_to.insert(address.to_owned());
+        match fault {
+            Fault::Refused(_) | Fault::Untrusted(_) => {
+                self.unresponsive.remove(address);
+                self.replied.insert(address.to_owned());
+            }
+            Fault::Transport(_) | Fault::TimedOut => {
+                self.replied.remove(address);
+                self.unresponsive.insert(address.to_owned(), fault.to_string());
+            }
+        }
     }
 
     /// Formats the unresponsive nodes for an error message.
     pub(crate) fn unreachable(&self) -> String {
-        let nodes = self.unresponsive.iter().cloned().collect::<Vec<_>>().join(", ");
+        let nodes = self.unresponsive.keys().cloned().collect::<Vec<_>>().join(", ");
         if self.unresponsive.len() == 1 { format!("meta node {nodes}") } else { format!("the meta nodes {nodes}") }
     }
 
@@ -33,11 +38,11 @@ impl ContactedNodes {
         if self.unresponsive.is_empty() {
             return None;
         }
-        let names = |nodes: &BTreeSet<String>| {
-            if nodes.is_empty() { "none".to_owned() } else { nodes.iter().cloned().collect::<Vec<_>>().join(", ") }
-        };
-        let nodes = format!("reached {}, not reached {}", names(&self.replied), names(&self.unresponsive));
-        let unresponsive = metas.iter().filter(|meta| self.unresponsive.contains(*meta)).count();
+        let replied: Vec<_> = self.replied.iter().map(String::as_str).collect();
+        let reached = if replied.is_empty() { "none".to_owned() } else { replied.join(", ") };
+        let not_reached: Vec<_> = self.unresponsive.iter().map(|(address, why)| format!("{address} ({why})")).collect();
+        let nodes = format!("reached {reached}, not reached {}", not_reached.join(", "));
+        let unresponsive = metas.iter().filter(|meta| self.unresponsive.contains_key(*meta)).count();
         let metas = metas.len();
         Some(if 2 * (metas - unresponsive) > metas {
             format!("meta nodes for group {group}: {nodes}")
@@ -68,12 +73,16 @@ mod tests {
         assert!(summary.starts_with("meta nodes for group 1"), "former members do not count: {summary}");
         contacted.unresponsive.clear();
         contacted.record("h:2", &Fault::TimedOut);
-        assert_eq!(contacted.summary(1, &metas).unwrap(), "meta nodes for group 1: reached h:1, not reached h:2");
+        let summary = "meta nodes for group 1: reached h:1, not reached h:2 (no answer in time)";
+        assert_eq!(contacted.summary(1, &metas).unwrap(), summary);
         contacted.record("h:3", &Fault::Transport("refused".to_owned()));
-        let summary = "no majority of the 3 meta nodes answers for group 1: reached h:1, not reached h:2, h:3";
+        let summary = "no majority of the 3 meta nodes answers for group 1: \
+                       reached h:1, not reached h:2 (no answer in time), h:3 (refused)";
         assert_eq!(contacted.summary(1, &metas).unwrap(), summary);
         contacted.record("h:1", &Fault::TimedOut);
-        assert!(contacted.summary(1, &metas).unwrap().contains("reached none, not reached h:1, h:2, h:3"));
+        assert!(
+            contacted.summary(1, &metas).unwrap().contains("reached none, not reached h:1 (no answer in time), h:2")
+        );
     }
 
     #[test]
