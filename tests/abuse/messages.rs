@@ -171,10 +171,6 @@ impl Fixture {
         assert!(blocks.fresh().get("kept").await.unwrap().unwrap().bytes == pattern(1, 5_000));
         blocks.put("after", "all that").await.unwrap();
         cluster.assert_converged().await;
-        for member in cluster.members() {
-            let log = std::fs::read_to_string(cluster.log_file(member)).unwrap();
-            assert!(!log.contains("panicked at"), "{member} panicked");
-        }
     }
 }
 

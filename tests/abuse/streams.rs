@@ -138,5 +138,4 @@ async fn a_misused_stream_harms_no_other_caller() {
     answered.sort_unstable();
     assert!(answered.into_iter().eq(1..=FLOOD), "every call has one reply");
     soon("the replies are freed", async || (held_bytes().await == 0.0).then_some(())).await;
-    assert!(!std::fs::read_to_string(cluster.log_file(meta)).unwrap().contains("panicked at"));
 }

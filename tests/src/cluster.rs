@@ -3,6 +3,8 @@
 //! [`TestCluster::start`] starts a private cluster for fault injection. [`shared`] returns a cluster for concurrent
 //! tests, which must use separate namespaces and keep it healthy. A failed test prints the tail of every log.
 //! `QUARRY_KEEP=1` keeps the cluster's folder.
+//!
+//! A test fails if a node has panicked, which retries and the other nodes would otherwise hide.
 
 use crate::{
     calls::{self, CallResult},
@@ -209,10 +211,21 @@ impl TestCluster {
         space
     }
 
+    fn log(&self, member: Member) -> String {
+        String::from_utf8_lossy(&std::fs::read(self.local.log_file(member)).unwrap_or_default()).into_owned()
+    }
+
+    fn assert_no_panic(&self) {
+        for member in self.local.members() {
+            let log = self.log(member);
+            let panic: Vec<_> = log.lines().skip_while(|line| !line.contains("panicked at")).take(LOG_LINES).collect();
+            assert!(panic.is_empty(), "{member} has panicked:\n{}", panic.join("\n"));
+        }
+    }
+
     fn print_logs(&self) {
         for member in self.local.members() {
-            let text = std::fs::read(self.local.log_file(member)).unwrap_or_default();
-            let text = String::from_utf8_lossy(&text);
+            let text = self.log(member);
             let lines: Vec<&str> = text.lines().collect();
             eprintln!("--- {member}, the end of its log");
             for line in &lines[lines.len().saturating_sub(LOG_LINES)..] {
@@ -255,13 +268,15 @@ impl DerefMut for TestCluster {
 
 impl Drop for TestCluster {
     fn drop(&mut self) {
-        if std::thread::panicking() {
-            self.print_logs();
-        }
         if std::env::var_os("QUARRY_KEEP").is_some()
             && let Some(folder) = self.folder.take()
         {
             eprintln!("kept: {}", folder.keep().display());
+        }
+        if std::thread::panicking() {
+            self.print_logs();
+        } else {
+            self.assert_no_panic();
         }
     }
 }

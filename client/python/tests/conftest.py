@@ -2,6 +2,7 @@
 
 import uuid
 from collections.abc import Generator, Iterator
+from pathlib import Path
 
 import pytest
 
@@ -11,6 +12,32 @@ from quarry_store import Client, LocalCluster, Namespace
 REPORTED_LOG_LINES = 40
 
 
+def _logs(cluster: LocalCluster) -> dict[Path, str]:
+    return {log: log.read_text(errors="replace") for log in sorted(cluster.file.parent.glob("*/log"))}
+
+
+def _log_ends(cluster: LocalCluster) -> list[tuple[str, str]]:
+    """A title and the last lines of each node's log."""
+    return [
+        (f"the end of {log}", "\n".join(text.splitlines()[-REPORTED_LOG_LINES:]))
+        for log, text in _logs(cluster).items()
+    ]
+
+
+def _fail_on_panic(cluster: LocalCluster) -> None:
+    """Retries and the other nodes would hide a panic from the tests."""
+    for log, text in _logs(cluster).items():
+        _, found, panic = text.partition("panicked at")
+        if found:
+            pytest.fail(f"{log.parent.name} panicked at" + "\n".join(panic.splitlines()[:REPORTED_LOG_LINES]))
+
+
+def _fail_on_exit(cluster: LocalCluster) -> None:
+    if ended := [name for name, pid in cluster.pids.items() if not Path(f"/proc/{pid}").exists()]:
+        logs = "\n".join(f"--- {title}\n{lines}" for title, lines in _log_ends(cluster))
+        pytest.fail(f"these nodes have ended: {', '.join(ended)}\n{logs}")
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item: pytest.Function) -> Generator[None, pytest.TestReport, pytest.TestReport]:
     """Adds the ends of the nodes' logs to the report of a failed test, because they are deleted with their cluster."""
@@ -18,9 +45,7 @@ def pytest_runtest_makereport(item: pytest.Function) -> Generator[None, pytest.T
     if report.failed:
         for fixture in item.funcargs.values():
             if isinstance(fixture, LocalCluster):
-                for log in sorted(fixture.file.parent.glob("*/log")):
-                    lines = log.read_text(errors="replace").splitlines()
-                    report.sections.append((f"the end of {log}", "\n".join(lines[-REPORTED_LOG_LINES:])))
+                report.sections += _log_ends(fixture)
     return report
 
 
@@ -35,6 +60,8 @@ def cluster() -> Iterator[LocalCluster]:
     """A cluster that tests share and must not disturb."""
     with quarry_store.up(memory="2GiB", gateway=True) as cluster:
         yield cluster
+        _fail_on_panic(cluster)
+        _fail_on_exit(cluster)
 
 
 @pytest.fixture
@@ -45,6 +72,7 @@ def own_cluster() -> Iterator[LocalCluster]:
             client.create_namespace("kv")
             client.create_namespace("single", copies=1)
         yield cluster
+        _fail_on_panic(cluster)
 
 
 @pytest.fixture
