@@ -23,6 +23,7 @@ from ._core.buffers import Data, memory_at, shared
 from ._core.logs import log_aside
 from ._core.settings import Location, Options, resolve
 from ._core.stats import BlockStats, JobStats, Stats
+from ._core.unused import UnusedCause, UnusedHits
 from .errors import ConfigurationError, QuarryError
 
 __all__ = ["SETTINGS", "Block", "BlockClient", "BlockStats", "Job", "JobStats", "Outcome", "Queue", "memory_at"]
@@ -146,6 +147,7 @@ class BlockClient:
         self._native = _native.open_blocks(resolve(cluster, **options), namespace, budget, lock_ttl, lease_hits).wait()
         self._errors = _ErrorLog()
         self._errors.record(self.outage)
+        self._unused = UnusedHits()
 
     @classmethod
     def from_config(cls, config: Mapping[str, Any], *, others: Sequence[str] = (), lease_hits: bool = False) -> Self:
@@ -184,7 +186,12 @@ class BlockClient:
         fields = self._native.stats()
         lookups, loads, stores = (JobStats(**fields[kind]) for kind in ("lookups", "loads", "stores"))
         connection = Stats(**fields["connection"]) if fields["connection"] else None
-        return BlockStats(lookups, loads, stores, fields["limited"], connection, fields["lapsed"])
+        unused = self._unused.totals()
+        return BlockStats(lookups, loads, stores, fields["limited"], connection, fields["lapsed"], unused)
+
+    def count_unused(self, cause: UnusedCause, blocks: int) -> None:
+        """Records that the engine did not use `blocks` hits. Logs a warning if such hits are many."""
+        self._unused.count(cause, blocks, lambda: self.stats().loads.succeeded)
 
     def register(self, memory: Data) -> None:
         """Registers the engine's pool once, instead of its buffers for each load. It is kept until `close`.

@@ -35,6 +35,7 @@ _Series: TypeAlias = tuple[_Family, tuple[str, ...]]
 _CALLS = _Family("quarry_client_calls", "Attempts to call meta and data nodes.", ("method",))
 _LIMITED = _Family("quarry_blocks_limited_jobs", "Jobs cut short by the limits of locks.", ("namespace",))
 _LAPSED = _Family("quarry_blocks_lapsed_jobs", "Loads that lost a leased hit.", ("namespace",))
+_UNUSED = _Family("quarry_blocks_unused_hits", "Blocks that were found and then not used.", ("namespace", "cause"))
 # By the attribute that holds their value.
 _OF_CONNECTION = {
     "retries": _Family("quarry_client_retries", "Retries of calls, puts and reads."),
@@ -151,6 +152,7 @@ def _of_blocks(namespace: str, stats: BlockStats) -> dict[_Series, float]:
     counts = _of_connection(stats.connection) if stats.connection else {}
     counts[_LIMITED, (namespace,)] = stats.limited
     counts[_LAPSED, (namespace,)] = stats.lapsed
+    counts.update({(_UNUSED, (namespace, cause)): blocks for cause, blocks in stats.unused.items()})
     for kind, jobs in {"lookup": stats.lookups, "load": stats.loads, "store": stats.stores}.items():
         counts.update({(family, (namespace, kind)): getattr(jobs, name) for name, family in _OF_JOBS.items()})
     return counts

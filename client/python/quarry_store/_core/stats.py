@@ -1,7 +1,7 @@
 """The counters of clients."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 
 @dataclass(frozen=True)
@@ -54,3 +54,5 @@ class BlockStats:
     """`None` while the client is not connected."""
     lapsed: int = 0
     """Loads that lost a leased hit: it could not be pinned, and its lease ended first."""
+    unused: Mapping[str, int] = field(default_factory=dict, hash=False)
+    """Blocks that were found and then not used by the engine, by cause."""
