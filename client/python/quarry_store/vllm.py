@@ -54,6 +54,7 @@ _logger = logging.getLogger("quarry_store")
 class _Request:
     """The lookups of a waiting request."""
 
+    context: ReqContext
     answers: dict[OffloadKey, LookupResult] = field(default_factory=dict)
     """An answer is RETRY while its lookup is unfinished. Each HIT owns one lock."""
     loads: Counter[OffloadKey] = field(default_factory=Counter)
@@ -119,8 +120,8 @@ class QuarryTier(Tier):
             # vLLM expects success, and recomputes the chunks.
             self._results.append(JobResult(job_metadata.job_id, success=True))
             return
-        load = self.client.load(self._names(job_metadata.keys), self._chunks(job_metadata))
-        request = self._requests.get(job_metadata.req_context.req_id, _Request())
+        load = self.client.load(self._names(job_metadata.req_context, job_metadata.keys), self._chunks(job_metadata))
+        request = self._requests.get(job_metadata.req_context.req_id, _Request(job_metadata.req_context))
         # The load now holds the pins. Its keys miss unless it succeeds, so a failed load is not repeated.
         self._unlock_as_misses(request, job_metadata.keys)
         self._submit(load, partial(self._finish_load, request, job_metadata))
@@ -131,7 +132,7 @@ class QuarryTier(Tier):
         if HOOKS.failure:
             self._fail(job_metadata)
             return
-        store = self.client.store(self._names(job_metadata.keys), self._chunks(job_metadata))
+        store = self.client.store(self._names(job_metadata.req_context, job_metadata.keys), self._chunks(job_metadata))
         self._submit(store, partial(self._report, job_metadata))
 
     @contained(lambda tier, *_, **__: tier._miss_all())
@@ -147,7 +148,8 @@ class QuarryTier(Tier):
             self._forget(request_id)
         batch, self._step_lookups = self._step_lookups, []
         if batch:
-            self._submit(self.client.lookup(self._names(key for _, key in batch)), partial(self._finish_lookup, batch))
+            names = [self._keys.prefix(request.context) + key for request, key in batch]
+            self._submit(self.client.lookup(names), partial(self._finish_lookup, batch))
 
     @contained()
     def on_request_finished(self, req_context: ReqContext) -> None:
@@ -193,8 +195,8 @@ class QuarryTier(Tier):
             if request.answers[key] is LookupResult.RETRY:
                 request.answers[key] = LookupResult.HIT if found else LookupResult.MISS
             elif found:
-                abandoned.append(key)
-        self.client.unlock(self._names(abandoned))
+                abandoned += self._names(request.context, [key])
+        self.client.unlock(abandoned)
 
     @contained(lambda tier, _request, job, _outcome: tier._fail(job))
     def _finish_load(self, request: _Request, job: TransferJob, outcome: Outcome) -> None:
@@ -232,7 +234,7 @@ class QuarryTier(Tier):
 
     def _request(self, context: ReqContext) -> _Request:
         if context.req_id not in self._requests:
-            self._requests[context.req_id] = _Request()
+            self._requests[context.req_id] = _Request(context)
         return self._requests[context.req_id]
 
     def _forget(self, request_id: str) -> None:
@@ -242,11 +244,12 @@ class QuarryTier(Tier):
     def _unlock_as_misses(self, request: _Request, keys: Iterable[OffloadKey]) -> None:
         """Turns answers into misses and releases their locks."""
         misses = dict.fromkeys(keys, LookupResult.MISS)
-        self.client.unlock(self._names(key for key in misses if request.answers.get(key) is LookupResult.HIT))
+        hits = [key for key in misses if request.answers.get(key) is LookupResult.HIT]
+        self.client.unlock(self._names(request.context, hits))
         request.answers.update(misses)
 
-    def _names(self, keys: Iterable[OffloadKey]) -> list[bytes]:
-        prefix = self._keys.prefix()
+    def _names(self, context: ReqContext, keys: Iterable[OffloadKey]) -> list[bytes]:
+        prefix = self._keys.prefix(context)
         return [prefix + key for key in keys]
 
     def _chunks(self, job: TransferJob) -> list[memoryview]:

@@ -13,6 +13,7 @@ from typing import Any
 from weakref import WeakSet
 
 from .hooks import Call, Hooks
+from .vllm_compat import ReqContext
 from .weights import UNVERSIONED, Weights
 
 HOOKS = Hooks()
@@ -37,8 +38,8 @@ class Keys:
         self._prefixes: dict[tuple[str, str | None], bytes] = {}
         _instances.add(self)
 
-    def prefix(self) -> bytes:
-        """Precedes the key of each chunk that the engine computes now."""
+    def prefix(self, request: ReqContext) -> bytes:
+        """Precedes the key of each chunk that the engine computes now for this request."""
         state = self.version, self.weights.private_tag(self.version)
         if state not in self._prefixes:
             self._prefixes = {state: b"vllm/" + hashlib.sha256(json.dumps([self._identity, state]).encode()).digest()}
