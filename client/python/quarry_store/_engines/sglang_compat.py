@@ -15,7 +15,15 @@ SGLANG = Engine(
 
 CONTROLLER = "sglang.srt.managers.cache_controller:HiCacheController"
 HYBRID_CONTROLLER = "sglang.srt.mem_cache.hybrid_cache.hybrid_cache_controller:HybridCacheController"
+RADIX_CACHE = "sglang.srt.mem_cache.unified_radix_cache:UnifiedRadixCache"
+RETRIES = "sglang.srt.mem_cache.storage_prefetch:StoragePrefetchRetries"
 UPDATER = "sglang.srt.model_executor.model_runner_components.weight_updater:WeightUpdater"
+
+
+def backend_of(controller: Any) -> Any:
+    """The controller's storage backend, without the failure injector that SGLang may wrap around it."""
+    backend = controller.storage_backend
+    return getattr(backend, "_backend", backend)
 
 
 def is_rank_replicated(config: Any) -> bool:
