@@ -76,6 +76,8 @@ class QuarryTier(Tier):
         locality: str = "REMOTE",
         salt: str = "",
         parent_ctx: object = None,
+        training_run: str | None = None,
+        harmless_rpcs: list[str] | None = None,
         **settings: Any,
     ) -> None:
         with VLLM.starting():
@@ -85,11 +87,10 @@ class QuarryTier(Tier):
             self.locality = Locality(locality)
             engine = engine_config()
             description = identity(engine.vllm_config, offloading_spec, self.block_size_bytes, salt)
-            self._keys = Keys(offloading_spec.config.engine_id, description)
+            self._keys = Keys(offloading_spec.config.engine_id, description, training_run, harmless_rpcs)
             _warn_of_lost_hits(engine.kv_cache_config, offloading_spec.config.cache.blocks_per_chunk)
-        self.client = BlockClient.from_config(
-            settings, others=["salt", "access_mode", "backpressure", "locality"], lease_hits=True
-        )
+        others = ["salt", "training_run", "harmless_rpcs", "access_mode", "backpressure", "locality"]
+        self.client = BlockClient.from_config(settings, others=others, lease_hits=True)
         export(self.client)
         self._pool = self.memory.cast("B")
         self.client.register(self._pool)

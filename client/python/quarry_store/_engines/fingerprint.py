@@ -3,6 +3,7 @@
 import hashlib
 import logging
 import math
+import os
 import re
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -45,7 +46,7 @@ def fingerprint(path: str) -> str | None:
     The start of an engine waits for this, so of a model above 16 GiB it reads only the start of every 4 MiB.
     """
     try:
-        files = _files(Path(path).expanduser())
+        files = model_files(path)
         if not files:
             return None
         piece_bytes = _SPAN_BYTES // max(1, math.ceil(sum(file.stat().st_size for file in files) / _READ_BYTES_MAX))
@@ -56,7 +57,9 @@ def fingerprint(path: str) -> str | None:
         return None
 
 
-def _files(path: Path) -> list[Path]:
+def model_files(location: str) -> list[Path]:
+    """The files that a fingerprint covers."""
+    path = Path(os.path.expanduser(location))
     if not path.is_dir():
         return [path] if path.is_file() else []
     files = sorted(file for file in path.iterdir() if file.is_file())
@@ -69,8 +72,14 @@ def _files(path: Path) -> list[Path]:
 def _digest(piece_bytes: int, file: Path) -> bytes:
     size = file.stat().st_size
     digest = hashlib.sha256(size.to_bytes(8, "little"))
-    with file.open("rb") as stream:
+    # A buffer would round each read up to the file system's block size, and read-ahead would fetch the gaps.
+    with file.open("rb", buffering=0) as stream:
+        if piece_bytes < _SPAN_BYTES:
+            os.posix_fadvise(stream.fileno(), 0, 0, os.POSIX_FADV_RANDOM)
         for start in range(0, size, _SPAN_BYTES):
             stream.seek(start)
-            digest.update(stream.read(piece_bytes))
+            missing = piece_bytes
+            while missing and (data := stream.read(missing)):
+                digest.update(data)
+                missing -= len(data)
     return digest.digest()

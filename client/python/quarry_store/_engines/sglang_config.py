@@ -14,9 +14,9 @@ from typing import Any
 import torch
 from sglang.srt.runtime_context import get_context, process_model_config
 
-from .fingerprint import fingerprint
 from .plain import plain
 from .sglang_compat import SGLANG
+from .shared_fingerprint import shared_fingerprint
 
 _ARGUMENTS = (
     # The model's computation.
@@ -132,13 +132,18 @@ def configuration_digest() -> str:
         "precision": [model.dtype, model.quantization],
         "context length": model.context_len if any(map(_depends_on_length, _rope_settings(fields))) else None,
         "arguments": {name: arguments[name] for name in _ARGUMENTS if arguments.get(name) is not None},
-        "files": {name: fingerprint(path) or path for name in _FILE_ARGUMENTS if (path := arguments.get(name))},
+        "files": {name: fingerprint_once(path) or path for name in _FILE_ARGUMENTS if (path := arguments.get(name))},
         "environment": {name: os.environ[name] for name in _VARIABLES if name in os.environ},
     }
     text = json.dumps(plain(description), sort_keys=True)
     digest = hashlib.sha256(text.encode()).hexdigest()
     _logger.debug("Quarry's keys contain the configuration %s: %s", digest, text)
     return digest
+
+
+def fingerprint_once(path: str) -> str | None:
+    """One rank on each host reads the files. SGLang's launcher gives its ranks a new ID at each start."""
+    return shared_fingerprint(path, os.environ.get("SGLANG_RUN_ID"))
 
 
 def _without_length(fields: Mapping[str, Any]) -> dict[str, Any]:

@@ -9,17 +9,21 @@ tag. The tag goes into the keys, so that no other server finds those pages.
 
 import json
 import logging
+import uuid
 from collections.abc import Sequence
+from functools import cached_property
 from typing import Any, NamedTuple
 
+import psutil
 from sglang.srt.mem_cache.hicache_storage import HiCacheStorageConfig
 from sglang.srt.mem_cache.pool_host import HostKVCache
 from sglang.srt.runtime_context import get_context, get_lora, get_model, get_serving, get_spec
 
-from .fingerprint import fingerprint, is_snapshot
+from .fingerprint import is_snapshot
 from .hooks import Call, Hooks
-from .sglang_compat import CONTROLLER, HYBRID_CONTROLLER, UPDATER
-from .sglang_config import configuration_digest
+from .lora_files import LoraFiles, cached_commit, is_local
+from .sglang_compat import CONTROLLER, HYBRID_CONTROLLER, UPDATER, backend_of
+from .sglang_config import configuration_digest, fingerprint_once
 from .weights import UNVERSIONED, Weights
 
 HOOKS = Hooks()
@@ -37,14 +41,17 @@ class Scope(NamedTuple):
 
 
 class Keys:
-    """The keys of one rank."""
+    """The keys of one rank. `run` names its training run."""
 
-    def __init__(self, config: HiCacheStorageConfig, kv_pool: HostKVCache) -> None:
+    def __init__(self, config: HiCacheStorageConfig, kv_pool: HostKVCache, run: str | None = None) -> None:
+        self._run = run
         self._config = config
         self._model = get_model()
         self._configuration = configuration_digest()
         self._server = _Server.current()
-        self._content = _content() if self._server.version == UNVERSIONED else {}
+        self._loras = self._server.loras
+        models = _model_content() if self._server.version == UNVERSIONED else {}
+        self._content = dict(sorted((models | self._loras).items()))
         self._server.host_pool = kv_pool
 
     def scope(self) -> Scope:
@@ -53,7 +60,10 @@ class Keys:
         model = self._model
         version = self._server.version
         weights = [model.revision, version]
-        content = self._content if version == UNVERSIONED else {}
+        if self._run is not None and version != UNVERSIONED:
+            weights.append(self._run)
+        # A version names the model's weights, but not those of the LoRA adapters.
+        content = self._content if version == UNVERSIONED else self._loras
         identity = {
             "engine": "sglang",
             # SGLang appends the page format to `model_name`.
@@ -62,7 +72,7 @@ class Keys:
             "weights": weights,
             "content": content,
             "random weights": model.load_format == "dummy",
-            "private": self._server.weights.private_tag(version),
+            "private": self._server.weights.private_tag(version, self._run),
             "pp": [config.pp_rank, config.pp_size],
             "cp": [config.attn_cp_rank, config.attn_cp_size],
         }
@@ -76,13 +86,11 @@ class Keys:
         return self.scope()
 
 
-def _content() -> dict[str, str]:
-    """The fingerprint of each local model and LoRA adapter. SGLang identifies them only by name and path."""
+def _model_content() -> dict[str, str]:
+    """The fingerprint of each local model. SGLang identifies them only by name and path."""
     model = get_model()
     paths = [model.model_path, get_spec().speculative_draft_model_path]
-    # SGLang parses this list only if LoRA is enabled.
-    paths += [getattr(adapter, "lora_path", None) for adapter in get_lora().lora_paths or ()]
-    content = {path: it for path in sorted(filter(None, paths)) if not is_snapshot(path) and (it := fingerprint(path))}
+    content = {path: it for path in filter(None, paths) if not is_snapshot(path) and (it := fingerprint_once(path))}
     if not (model.model_path in content or is_snapshot(model.model_path) or model.revision):
         _logger.warning(
             "Quarry knows the model %r only by its name, so other weights of that name would share its blocks. "
@@ -90,6 +98,26 @@ def _content() -> dict[str, str]:
             model.model_path,
         )
     return content
+
+
+def _lora_content(path: str) -> str:
+    """Identifies a LoRA adapter, or else returns a private tag. A page's hash does not show which adapter it has."""
+    content = fingerprint_once(path) if is_local(path) else cached_commit(path)
+    if content is None:
+        cause = "cannot be read"
+    elif LoraFiles(path).is_newer_than(psutil.Process().create_time()):
+        # SGLang has read the files before it started the backend, and may hold their earlier content.
+        cause = "have changed since its start"
+    else:
+        return content
+
+    _logger.warning(
+        "This engine shares no blocks through Quarry, because the files of the LoRA adapter %r %s. "
+        "Restart it with the finished adapter in a readable folder.",
+        path,
+        cause,
+    )
+    return uuid.uuid4().hex
 
 
 class _QueuedHash(str):
@@ -106,13 +134,15 @@ class _Server:
     def __init__(self) -> None:
         self.serving = get_serving()
         self.host_pool: HostKVCache | None = None
-        self.weights = Weights(
-            "Send a new weight_version with each update, or POST /update_weight_version.", "POST /flush_cache."
-        )
-        # A backend may be attached after an update. Only updates from disk leave a trace.
+        # A backend may be attached after an update. Only updates from disk and new versions leave a trace.
         changes = [fields for _, fields in get_context().overrides_log()]
         last: dict[str, object] = next(
             (it for it in reversed(changes) if it.keys() & {"model_path", "weight_version"}), {}
+        )
+        self.weights = Weights(
+            UNVERSIONED if last else self.version,
+            "Send a new weight_version with each update, or POST /update_weight_version.",
+            "POST /flush_cache.",
         )
         # The weights were replaced, and no new version was set afterwards.
         if "model_path" in last:
@@ -129,6 +159,17 @@ class _Server:
     def version(self) -> str:
         version: str = self.serving.weight_version
         return version
+
+    @cached_property
+    def loras(self) -> dict[str, str]:
+        """The content of the LoRA adapters on the command line, which SGLang reads once and identifies by their paths.
+
+        An adapter that is loaded later, or again, gets a random ID, which already separates its pages.
+        """
+        # SGLang parses this list only if LoRA is enabled.
+        paths = [getattr(adapter, "lora_path", None) for adapter in get_lora().lora_paths or ()]
+        paths.append(get_context().resolved_server_args_dict().get("uno_lora_path"))
+        return {path: _lora_content(path) for path in sorted(filter(None, paths)) if not is_snapshot(path)}
 
     def end_update(self, updater: Any) -> None:
         """Reports the end of an update, and whether the pools still hold KV of the old weights.
@@ -173,9 +214,8 @@ def _end_update(call: Call) -> None:
 @HOOKS.before(HYBRID_CONTROLLER, "write_storage")
 def _queue_store(call: Call) -> None:
     """The weights may change before SGLang's thread passes these pages to the backend."""
-    # Another backend may have replaced Quarry's, and SGLang's failure injector wraps the one that it tests.
-    backend = call.target.storage_backend
-    keys = getattr(getattr(backend, "_backend", backend), "_keys", None)
+    # Another backend may have replaced Quarry's.
+    keys = getattr(backend_of(call.target), "_keys", None)
     if not isinstance(keys, Keys):
         return
     scope = keys.scope()
