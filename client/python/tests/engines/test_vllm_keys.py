@@ -1,14 +1,22 @@
 """Which vLLM engines share chunks, also after their weights change."""
 
+import re
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from unittest.mock import patch
 
 import pytest
+import vllm
 from huggingface_hub import ResolvedRevision
 from vllm.config import LoRAConfig, ParallelConfig, VllmConfig
+from vllm.v1.engine.core import CheckpointState
 
 from quarry_store import Namespace
+from quarry_store._engines import vllm_keys
+from quarry_store._engines.vllm_compat import ReqContext
 from quarry_store._engines.vllm_keys import HOOKS
+from quarry_store.errors import ConfigurationError
 from vllm_rig import (
     CHUNK_TOKENS,
     Adjust,
@@ -143,7 +151,7 @@ def test_models_without_a_salt_are_told_apart_by_their_files_or_cause_a_warning(
 
 @pytest.mark.parametrize("order", [("reset", "update"), ("update", "reset")], ids=" then ".join)
 def test_keys_follow_an_update(start: Start, order: tuple[str, str]) -> None:
-    first, second, third = start(), start(), start()
+    first, second, third = start(training_run="a"), start(training_run="a"), start()
     assert first.run() == 0
     for step in order:
         first.reset() if step == "reset" else first.update("2")
@@ -155,7 +163,7 @@ def test_keys_follow_an_update(start: Start, order: tuple[str, str]) -> None:
 def test_an_update_without_a_version_or_a_reset_ends_sharing_with_a_warning(
     start: Start, caplog: pytest.LogCaptureFixture
 ) -> None:
-    unreset, unversioned, updated = start(), start(), start()
+    unreset, unversioned, updated = (start(training_run="a") for _ in range(3))
     unreset.run()
     unreset.update("2")
     unreset.run(range(6 * CHUNK_TOKENS + 1))
@@ -164,3 +172,89 @@ def test_an_update_without_a_version_or_a_reset_ends_sharing_with_a_warning(
     assert unversioned.run() == 0
     assert updated.run(range(6 * CHUNK_TOKENS + 1)) == 0
     assert caplog.text.count("still holds KV") == caplog.text.count("their version is still 'default'") == 1
+
+
+def test_updated_engines_share_only_within_their_run(start: Start, caplog: pytest.LogCaptureFixture) -> None:
+    def reused(run: object) -> int | None:
+        engine = start(training_run=run)
+        engine.update("1")
+        return engine.run()
+
+    assert [reused("7"), reused("other"), reused(7)] == [0, 0, HIT]
+    assert "shares no blocks" not in caplog.text
+    assert [reused(None), reused(None), reused("")] == [0, 0, 0]
+    assert caplog.text.count('setting "training_run"') == 3
+
+
+def test_a_new_version_needs_a_run_even_if_the_update_was_not_seen(start: Start) -> None:
+    for engine in (start(), start()):
+        engine.core.set_weight_version("1")
+        assert engine.run() == 0
+
+
+def test_an_update_by_a_worker_extension_ends_sharing_until_it_has_a_version(
+    start: Start, caplog: pytest.LogCaptureFixture
+) -> None:
+    engines = start(training_run="a"), start(training_run="a")
+    assert engines[0].run() == 0
+    for engine in engines * 2:
+        engine.core.collective_rpc("update_weights_from_ipc")
+        engine.reset()
+        assert engine.run() == 0
+    assert caplog.text.count("'update_weights_from_ipc' on its workers counts as a weight update") == 2
+
+    for engine in engines:
+        engine.core.set_weight_version("1")
+        engine.reset()
+    assert [engine.run() for engine in engines] == [0, HIT]
+
+
+def test_only_harmless_calls_keep_the_keys(start: Start) -> None:
+    engine = start(harmless_rpcs=["report_memory", "builtins.id"])
+    call = engine.core.collective_rpc
+    # A sleep needs these parts of the constructor.
+    engine.core._checkpoint_state, engine.core.pause_scheduler = CheckpointState.RUNNING, lambda **_: None
+
+    def keeps_keys(function: Callable[..., object], *arguments: object, **options: object) -> bool:
+        before = engine.tier._keys.prefix(ReqContext("request"))
+        function(*arguments, **options)
+        return engine.tier._keys.prefix(ReqContext("request")) == before
+
+    assert all(keeps_keys(call, it) for it in ("profile", "sleep", "wake_up", "report_memory", id))
+    assert not any(keeps_keys(call, it) for it in ("apply_model", "add_lora", lambda _: None, partial(id), b"pickled"))
+    assert [keeps_keys(engine.core.sleep, level) for level in (0, 1, 2)] == [True, True, False]
+    assert [keeps_keys(call, "sleep", args=(level,)) for level in (1, 2)] == [True, False]
+    assert [keeps_keys(call, "sleep", kwargs={"level": level}) for level in (1, 2)] == [True, False]
+    assert HOOKS.failure is None
+
+
+def test_each_call_that_vllm_itself_makes_is_classified() -> None:
+    """A new one would end the sharing of servers that never change their weights."""
+    root = Path(vllm.__file__).parent
+    sources = [file.read_text() for part in ("v1/engine", "entrypoints") for file in (root / part).rglob("*.py")]
+    calls = set(re.findall(r'(?<!executor)\.collective_rpc\(\s*"(\w+)"', "".join(sources)))
+    assert calls - vllm_keys._HARMLESS_RPCS - vllm_keys._UPDATES == {"apply_model"}
+
+
+@pytest.mark.parametrize("settings", [{"training_run": ["a"]}, {"harmless_rpcs": "profile"}, {"harmless_rpcs": [1]}])
+def test_a_setting_of_the_wrong_type_is_refused(start: Start, settings: dict[str, object]) -> None:
+    with pytest.raises(ConfigurationError, match=f"'{next(iter(settings))}' must be"):
+        start(**settings)
+
+
+def test_an_engine_without_updates_keeps_the_keys_of_release_0_3(start: Start) -> None:
+    released = b"vllm/" + bytes.fromhex("5f6ec25068f413275a1c09bb8a5f92baadbab1610fc5f273d5133d50be5ba105")
+    # The real description depends on the releases of vLLM and Transformers.
+    with patch("quarry_store.vllm.identity", return_value={"model": "a"}):
+        engine = start()
+    engine.core.collective_rpc("notify_kv_cache_ready")
+    engine.reset()
+    engine.run()
+    assert engine.tier.client.lookup([released + key for key in engine.stored]).wait().ok == [True] * 4
+
+
+def test_pythonhashseed_must_be_equal_or_unset_even_with_sha256(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PYTHONHASHSEED", "0")
+    assert [start().run(), start().run()] == [0, HIT]
+    monkeypatch.delenv("PYTHONHASHSEED")
+    assert start().run() == 0
