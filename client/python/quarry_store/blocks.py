@@ -21,7 +21,7 @@ from ._core import logs
 from ._core.batches import Key, key_list
 from ._core.buffers import Data, memory_at, shared
 from ._core.logs import log_aside
-from ._core.settings import Location, Options, resolve
+from ._core.settings import Location, Options, parse_setting, resolve
 from ._core.stats import BlockStats, JobStats, Stats
 from ._core.unused import UnusedCause, UnusedHits
 from .errors import ConfigurationError, QuarryError
@@ -48,7 +48,6 @@ SETTINGS: Mapping[str, type] = {
 """The keys and types that `BlockClient.from_config` accepts."""
 
 _WARNING_INTERVAL = 10.0
-_FLAGS = {"true": True, "1": True, "false": False, "0": False}
 
 
 @dataclass(frozen=True)
@@ -163,7 +162,7 @@ class BlockClient:
             if name not in SETTINGS:
                 known = ", ".join([*SETTINGS, *others])
                 raise ConfigurationError(f"unknown Quarry setting {name!r}; the settings are {known}")
-            settings[name] = _setting(name, value)
+            settings[name] = parse_setting(name, value, SETTINGS[name])
         return cls(**settings)
 
     @property
@@ -244,14 +243,3 @@ class BlockClient:
 
 def _views(block: Any) -> list[memoryview]:
     return list(map(shared, block)) if isinstance(block, list | tuple) else [shared(block)]
-
-
-def _setting(name: str, value: object) -> Any:
-    if SETTINGS[name] is bool:
-        if (flag := _FLAGS.get(str(value).strip().lower())) is None:
-            raise ConfigurationError(f"the Quarry setting {name} must be true or false, not {value!r}")
-        return flag
-    try:
-        return SETTINGS[name](str(value))
-    except ValueError:
-        raise ConfigurationError(f"the Quarry setting {name} must be a number without a unit, not {value!r}") from None

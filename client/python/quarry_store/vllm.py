@@ -1,8 +1,7 @@
 """A secondary tier for vLLM's `OffloadingConnector`. See docs/use/engines/vllm.md.
 
-vLLM asks for one chunk at a time, and asks again in each scheduler step while the answer is RETRY. The tier collects a
-step's new keys, looks them up in one background job, and keeps the answers until their request runs or ends.
-vLLM serializes all calls, and only `drain_jobs` and `shutdown` wait.
+This file runs the tier's jobs, and `_engines/vllm_admission.py` decides which requests wait for them. The tier keeps a
+request's answers until it runs or ends. vLLM serializes all calls, and only `drain_jobs` and `shutdown` wait.
 
 An exception would end the engine, so each call contains it. vLLM also waits for every job's result and for every
 RETRY, so a call that fails still reports its job and ends its lookups as misses.
@@ -12,21 +11,24 @@ The CPU tier is vLLM's own cache in host memory, which loads fill and stores rea
 """
 
 import logging
+import math
 import time
-from collections import Counter
-from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
+from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
+from itertools import compress
 from typing import Any
 
+from ._core.settings import parse_setting
 from ._engines.faults import contained
+from ._engines.recent import RecentNames
+from ._engines.vllm_admission import Admission
 from ._engines.vllm_compat import (
-    LOOKUP_STARTS_LOAD,
     VLLM,
     JobResult,
     Locality,
     LookupResult,
     Medium,
+    OffloadingEvent,
     OffloadingSpec,
     OffloadKey,
     ReqContext,
@@ -36,29 +38,25 @@ from ._engines.vllm_compat import (
     allocate,
     engine_config,
 )
+from ._engines.vllm_connector import Connector, Defer, Prompt, Walk
 from ._engines.vllm_identity import identity
 from ._engines.vllm_keys import HOOKS, Keys
+from ._engines.vllm_lookups import Lookups
+from ._engines.vllm_request import Request
+from ._engines.vllm_room import Room
 from .blocks import BlockClient, Job, Outcome, Queue
+from .errors import ConfigurationError
 from .prometheus import export
 
 __all__ = ["QuarryTier"]
 
-# The CPU tier may evict a loaded chunk before its request runs. Without a limit, waiting requests could evict each
-# other's chunks forever.
+# A reset or another hit can take a loaded chunk before its request runs. The limit ends such a cycle.
 _LOADS_PER_CHUNK_MAX = 3
+# vLLM offers every chunk of every request. One that was loaded or stored within this time is not checked again.
+_REFRESH_SECONDS = 1.0
+_EXTRA_WAIT_DEFAULT = 0.05
 
 _logger = logging.getLogger("quarry_store")
-
-
-@dataclass
-class _Request:
-    """The lookups of a waiting request."""
-
-    context: ReqContext
-    answers: dict[OffloadKey, LookupResult] = field(default_factory=dict)
-    """An answer is RETRY while its lookup is unfinished. Each HIT owns one lock."""
-    loads: Counter[OffloadKey] = field(default_factory=Counter)
-    """How often each chunk was loaded."""
 
 
 class QuarryTier(Tier):
@@ -78,6 +76,8 @@ class QuarryTier(Tier):
         parent_ctx: object = None,
         training_run: str | None = None,
         harmless_rpcs: list[str] | None = None,
+        extra_wait: float | str | None = None,
+        enable_kv_events: bool | str | None = None,
         **settings: Any,
     ) -> None:
         with VLLM.starting():
@@ -89,43 +89,62 @@ class QuarryTier(Tier):
             description = identity(engine.vllm_config, offloading_spec, self.block_size_bytes, salt)
             self._keys = Keys(offloading_spec.config.engine_id, description, training_run, harmless_rpcs)
             _warn_of_lost_hits(engine.kv_cache_config, offloading_spec.config.cache.blocks_per_chunk)
-        others = ["salt", "training_run", "harmless_rpcs", "access_mode", "backpressure", "locality"]
+            self._reports_stores = _reports_stores(enable_kv_events, offloading_spec)
+        extra_wait = _extra_wait(extra_wait)
+
+        others = ["salt", "training_run", "harmless_rpcs", "extra_wait"]
+        others += ["access_mode", "backpressure", "enable_kv_events", "locality"]
         self.client = BlockClient.from_config(settings, others=others, lease_hits=True)
         export(self.client)
         self._pool = self.memory.cast("B")
         self.client.register(self._pool)
+
         self._queue: Queue[Callable[[Outcome], None]] = Queue()
         self._running = 0
         self._results: list[JobResult] = []
-        self._requests: dict[str, _Request] = {}
-        self._step_lookups: list[tuple[_Request, OffloadKey]] = []
-        self._step_hits: list[tuple[_Request, OffloadKey]] = []
+        self._events: list[OffloadingEvent] = []
+        self._requests: dict[str, Request] = {}
+        self._computing: dict[str, Prompt] = {}
+        self._arrived: list[OffloadKey] = []
+        self._recent = RecentNames(_REFRESH_SECONDS)
+        self._lookups = Lookups(self.client, self._submit)
+
+        connector = Connector(engine.connector)
+        self._room = Room(connector, len(self.memory))
+        self._admission = Admission(connector, self._room, self._ask, self.block_size_bytes, extra_wait)
+        if self.can_read:
+            connector.intercept(self._decide)
 
     @contained(lambda *_, **__: LookupResult.MISS)
     def lookup(self, key: OffloadKey, req_context: ReqContext) -> LookupResult:
-        # After a weight update, an engine that holds KV must reset its cache before it shares chunks again.
-        self._keys.holds_kv = True
-        if HOOKS.failure:
-            return LookupResult.MISS
         request = self._request(req_context)
+        if HOOKS.failure or request.is_late:
+            return LookupResult.MISS
+        if request.loads.get(key) == _LOADS_PER_CHUNK_MAX:
+            request.loss = "no_room"
+            return LookupResult.MISS
         if key not in request.answers:
-            request.answers[key] = LookupResult.RETRY
-            self._step_lookups.append((request, key))
-        elif request.answers[key] is LookupResult.HIT and LOOKUP_STARTS_LOAD:
-            self._step_hits.append((request, key))
-        return request.answers[key]
+            self._ask(request, [key])
+        return request.answers[key].result
 
     @contained(lambda tier, job_metadata: tier._fail(job_metadata))
     def submit_load(self, job_metadata: TransferJob) -> None:
+        request = self._requests.get(job_metadata.req_context.req_id) or Request(job_metadata.req_context)
         if not allocate(job_metadata):
             # vLLM expects success, and recomputes the chunks.
+            request.loss = "no_room"
             self._results.append(JobResult(job_metadata.job_id, success=True))
             return
-        load = self.client.load(self._names(job_metadata.req_context, job_metadata.keys), self._chunks(job_metadata))
-        request = self._requests.get(job_metadata.req_context.req_id, _Request(job_metadata.req_context))
-        # The load now holds the pins. Its keys miss unless it succeeds, so a failed load is not repeated.
-        self._unlock_as_misses(request, job_metadata.keys)
-        self._submit(load, partial(self._finish_load, request, job_metadata))
+
+        keys = job_metadata.keys
+        names = self._names(request.context, keys)
+        load = self.client.load(names, self._chunks(job_metadata.chunk_ids.tolist()))
+        # The load now holds the pins.
+        self._lookups.unlock(request.answers[key] for key in keys if key in request.answers)
+        request.loads.update(keys)
+        self._admission.start_loading(request, keys)
+        self._observe_loads()
+        self._submit(load, partial(self._finish_load, request, job_metadata, names))
 
     @contained(lambda tier, job_metadata: tier._fail(job_metadata))
     def submit_store(self, job_metadata: TransferJob) -> None:
@@ -133,28 +152,43 @@ class QuarryTier(Tier):
         if HOOKS.failure:
             self._fail(job_metadata)
             return
-        store = self.client.store(self._names(job_metadata.req_context, job_metadata.keys), self._chunks(job_metadata))
-        self._submit(store, partial(self._report, job_metadata))
 
-    @contained(lambda tier, *_, **__: tier._miss_all())
+        names = self._names(job_metadata.req_context, job_metadata.keys)
+        due = self._recent.add(time.monotonic(), names)
+        if not due:
+            self._results.append(JobResult(job_metadata.job_id, success=True, transfer_bytes=0))
+            return
+
+        # The client sends only the chunks that Quarry lacks, and counts the others as used.
+        offered = zip(names, job_metadata.keys, job_metadata.chunk_ids.tolist(), strict=True)
+        due_names, keys, chunk_ids = zip(*(it for it in offered if it[0] in due), strict=True)
+        store = self.client.store(due_names, self._chunks(chunk_ids))
+        self._submit(store, partial(self._finish_store, job_metadata, keys, due_names))
+
+    @contained()
+    def serve_external_requests(self, parent: object) -> None:
+        """vLLM calls this once in each step, at the last moment at which a load can start."""
+        self._pin_arrived()
+        self._observe_computing()
+        for request_id, request in list(self._requests.items()):
+            if request.plan and request.plan.prompt.is_running:
+                prompt = self._computing[request_id] = request.plan.prompt
+                self._admission.compute_rate.begin(time.monotonic(), request_id, prompt.uncomputed_tokens)
+                self._forget(request_id)
+        self._admission.end_step(self._requests.values())
+
+    @contained()
     def on_schedule_end(self, context: ScheduleEndContext) -> None:
         self._keys.holds_kv |= bool(context.new_req_ids)
-        # vLLM has started to load every hit that fits into the CPU tier. If the others were reported again, they would
-        # evict the start of their own prefix.
-        for request, key in self._step_hits:
-            if request.answers.get(key) is LookupResult.HIT:
-                self._unlock_as_misses(request, [key])
-        self._step_hits.clear()
-        for request_id in (*context.new_req_ids, *context.preempted_req_ids):
-            self._forget(request_id)
-        batch, self._step_lookups = self._step_lookups, []
-        if batch:
-            names = [self._keys.prefix(request.context) + key for request, key in batch]
-            self._submit(self.client.lookup(names), partial(self._finish_lookup, batch))
+        self._lookups.send()
 
     @contained()
     def on_request_finished(self, req_context: ReqContext) -> None:
         self._forget(req_context.req_id)
+
+    def take_events(self) -> list[OffloadingEvent]:
+        events, self._events = self._events, []
+        return events
 
     @contained(lambda _: [])
     def get_finished_jobs(self) -> list[JobResult]:
@@ -168,7 +202,8 @@ class QuarryTier(Tier):
 
     @contained()
     def drain_jobs(self) -> None:
-        """Waits for all jobs. Each of their steps has a deadline."""
+        """Waits for all jobs. Each of their steps has a deadline. vLLM may then reset the CPU tier."""
+        self._room.unpin_all()
         while self._running:
             self._queue.wait(timeout=1.0)
             self._poll()
@@ -185,82 +220,129 @@ class QuarryTier(Tier):
         self._running += 1
 
     def _poll(self) -> None:
+        was_loading = bool(self._admission.loading)
         for finish, outcome in self._queue.drain():
             self._running -= 1
-            finish(outcome)
+            self._finish(finish, outcome)
+        if was_loading:
+            self._observe_loads()
 
-    @contained(lambda tier, *_: tier._miss_all())
-    def _finish_lookup(self, batch: list[tuple[_Request, OffloadKey]], outcome: Outcome) -> None:
-        abandoned = []
-        for (request, key), found in zip(batch, outcome.ok, strict=True):
-            if request.answers[key] is LookupResult.RETRY:
-                request.answers[key] = LookupResult.HIT if found else LookupResult.MISS
-            elif found:
-                abandoned += self._names(request.context, [key])
-        self.client.unlock(abandoned)
+    @contained()
+    def _finish(self, finish: Callable[[Outcome], None], outcome: Outcome) -> None:
+        finish(outcome)
 
-    @contained(lambda tier, _request, job, _outcome: tier._fail(job))
-    def _finish_load(self, request: _Request, job: TransferJob, outcome: Outcome) -> None:
-        for key in _successful_keys(job, outcome):
-            request.loads[key] += 1
-            if request.loads[key] < _LOADS_PER_CHUNK_MAX:
-                # Without an answer, the key is looked up again if vLLM asks for it once more.
-                del request.answers[key]
-        self._report(job, outcome)
+    @contained(lambda _tier, prompt: Walk(prompt.limit))
+    def _decide(self, prompt: Prompt) -> Walk | Defer:
+        context = prompt.context
+        if HOOKS.failure or not context.load_tier_filter.allows(self.medium, self.locality):
+            return Walk(prompt.limit)
+        self._pin_arrived()
+        return self._admission.decide(self._request(context), prompt)
 
-    @contained(lambda tier, job, _outcome: tier._fail(job))
-    def _report(self, job: TransferJob, outcome: Outcome) -> None:
-        keys = _successful_keys(job, outcome)
+    def _ask(self, request: Request, keys: Collection[OffloadKey]) -> None:
+        # After a weight update, an engine that holds KV must reset its cache before it shares chunks again.
+        self._keys.holds_kv = True
+        new = [key for key in keys if key not in request.answers]
+        answers = self._lookups.ask(self._names(request.context, new))
+        request.answers.update(zip(new, answers, strict=True))
+        request.awaited += answers
+
+    @contained(lambda tier, _request, job, *_: tier._fail(job))
+    def _finish_load(self, request: Request, job: TransferJob, names: list[bytes], outcome: Outcome) -> None:
+        self._admission.loading.difference_update(job.keys)
+        loaded = list(compress(job.keys, outcome.ok))
+        self._arrived += loaded
+        self._recent.add(time.monotonic(), compress(names, outcome.ok))
+        if failed := set(job.keys).difference(loaded):
+            request.fail_load(failed)
+            self.client.count_unused("load_failed", len(failed))
+        self._report(job, loaded, outcome)
+
+    @contained(lambda tier, job, *_: tier._fail(job))
+    def _finish_store(
+        self, job: TransferJob, keys: Sequence[OffloadKey], names: Sequence[bytes], outcome: Outcome
+    ) -> None:
+        self._recent.discard(name for name, is_stored in zip(names, outcome.ok, strict=True) if not is_stored)
+        stored = list(compress(keys, outcome.ok))
+        if stored and self._reports_stores:
+            self._events.append(self.stored_event(stored, job.req_context))
+        self._report(job, stored, outcome)
+
+    def _report(self, job: TransferJob, successful_keys: list[OffloadKey], outcome: Outcome) -> None:
         result = JobResult(
             job_id=job.job_id,
             success=all(outcome.ok),
-            successful_keys=keys if job.is_promotion else None,
+            successful_keys=successful_keys if job.is_promotion else None,
             transfer_time=time.monotonic() - job.submit_time,
-            transfer_bytes=len(keys) * self.block_size_bytes,
+            transfer_bytes=len(successful_keys) * self.block_size_bytes,
         )
         self._results.append(result)
 
+    @contained()
     def _fail(self, job: TransferJob) -> None:
-        """Reports a job that accesses no memory as failed. After a load, vLLM must not find the same hits again."""
+        """Reports a job that accesses no memory as failed."""
         self._results.append(JobResult(job.job_id, success=False))
         if job.is_promotion:
-            self._miss_all()
+            self._admission.loading.difference_update(job.keys)
+            if request := self._requests.get(job.req_context.req_id):
+                request.fail_load(job.keys)
 
-    def _miss_all(self) -> None:
-        """Ends the waiting lookups without a call that could fail again. Their locks end after `lock_ttl`."""
-        self._step_hits.clear()
-        self._step_lookups.clear()
-        for request in self._requests.values():
-            request.answers = dict.fromkeys(request.answers, LookupResult.MISS)
+    def _pin_arrived(self) -> None:
+        """A loaded chunk can be pinned only after vLLM has taken its job's result."""
+        arrived, self._arrived = self._arrived, []
+        self._room.pin(arrived)
 
-    def _request(self, context: ReqContext) -> _Request:
+    def _observe_loads(self) -> None:
+        if connection := self.client.stats().connection:
+            is_loading = bool(self._admission.loading)
+            self._admission.load_rate.observe(time.monotonic(), connection.read_bytes, is_loading=is_loading)
+
+    def _observe_computing(self) -> None:
+        for request_id, prompt in list(self._computing.items()):
+            if prompt.has_new_token:
+                self._admission.compute_rate.end(time.monotonic(), request_id)
+            elif not prompt.is_running:
+                self._admission.compute_rate.cancel(request_id)
+            else:
+                continue
+            del self._computing[request_id]
+
+    def _request(self, context: ReqContext) -> Request:
         if context.req_id not in self._requests:
-            self._requests[context.req_id] = _Request(context)
+            self._requests[context.req_id] = Request(context)
         return self._requests[context.req_id]
 
     def _forget(self, request_id: str) -> None:
         if request := self._requests.pop(request_id, None):
-            self._unlock_as_misses(request, request.answers)
-
-    def _unlock_as_misses(self, request: _Request, keys: Iterable[OffloadKey]) -> None:
-        """Turns answers into misses and releases their locks."""
-        misses = dict.fromkeys(keys, LookupResult.MISS)
-        hits = [key for key in misses if request.answers.get(key) is LookupResult.HIT]
-        self.client.unlock(self._names(request.context, hits))
-        request.answers.update(misses)
+            self._admission.release(request_id)
+            self._lookups.release(request.answers.values())
+            for cause, chunks in request.unused_hits().items():
+                self.client.count_unused(cause, chunks)
 
     def _names(self, context: ReqContext, keys: Iterable[OffloadKey]) -> list[bytes]:
         prefix = self._keys.prefix(context)
         return [prefix + key for key in keys]
 
-    def _chunks(self, job: TransferJob) -> list[memoryview]:
+    def _chunks(self, chunk_ids: Iterable[int]) -> list[memoryview]:
+        """The IDs must be Python integers. Offsets would overflow the int32 of vLLM's arrays at 2 GiB."""
         size = self.block_size_bytes
-        # `tolist` yields Python integers. Offsets would overflow the array's int32 at 2 GiB.
-        return [self._pool[index * size : (index + 1) * size] for index in job.chunk_ids.tolist()]
+        return [self._pool[index * size : (index + 1) * size] for index in chunk_ids]
 
 
-def _successful_keys(job: TransferJob, outcome: Outcome) -> list[OffloadKey]:
-    return [key for key, ok in zip(job.keys, outcome.ok, strict=True) if ok]
+def _extra_wait(setting: object) -> float:
+    seconds: float = _EXTRA_WAIT_DEFAULT if setting is None else parse_setting("extra_wait", setting, float)
+    if not 0 <= seconds < math.inf:
+        raise ConfigurationError(f"the Quarry setting extra_wait must be 0 or more seconds, not {setting!r}")
+    return seconds
+
+
+def _reports_stores(enable_kv_events: object, spec: OffloadingSpec) -> bool:
+    if enable_kv_events is None or not parse_setting("enable_kv_events", enable_kv_events, bool):
+        return False
+    if not spec.kv_events_config.enable_kv_cache_events:
+        _logger.warning('"enable_kv_events" has no effect until vLLM\'s --kv-events-config enables KV cache events.')
+        return False
+    return True
 
 
 def _warn_of_lost_hits(kv_cache_config: Any, blocks_per_chunk: int) -> None:

@@ -2,11 +2,13 @@
 
 import os
 from dataclasses import dataclass
-from typing import TypeAlias, TypedDict, Unpack
+from typing import Any, TypeAlias, TypedDict, Unpack
 
 from ..errors import ConfigurationError
 
 Location: TypeAlias = str | os.PathLike[str]
+
+_FLAGS = {"true": True, "1": True, "false": False, "0": False}
 
 
 class Options(TypedDict, total=False):
@@ -48,3 +50,15 @@ def resolve(cluster: Location | None, **options: Unpack[Options]) -> Settings:
     credentials = options.get("credentials") or os.environ.get("QUARRY_CREDENTIALS")
     options["credentials"] = os.path.expanduser(credentials) if credentials else None
     return Settings(os.path.expanduser(cluster), **options)
+
+
+def parse_setting(name: str, value: object, kind: type) -> Any:
+    """Converts a value from an engine's JSON, in which numbers and flags may be quoted."""
+    if kind is bool:
+        if (flag := _FLAGS.get(str(value).strip().lower())) is None:
+            raise ConfigurationError(f"the Quarry setting {name} must be true or false, not {value!r}")
+        return flag
+    try:
+        return kind(str(value))
+    except ValueError:
+        raise ConfigurationError(f"the Quarry setting {name} must be a number without a unit, not {value!r}") from None

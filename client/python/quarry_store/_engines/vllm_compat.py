@@ -7,7 +7,6 @@ from ..errors import ConfigurationError
 from .releases import Engine
 
 __all__ = [
-    "LOOKUP_STARTS_LOAD",
     "VLLM",
     "EngineConfig",
     "FileMapper",
@@ -16,8 +15,10 @@ __all__ = [
     "LookupResult",
     "Medium",
     "OffloadKey",
+    "OffloadingEvent",
     "OffloadingSpec",
     "ReqContext",
+    "RequestStatus",
     "ScheduleEndContext",
     "Tier",
     "TransferJob",
@@ -30,7 +31,15 @@ __all__ = [
 VLLM = Engine("vLLM", "vllm", (0, 34), (0, 36), why_not_older="have another interface for tiers, or none")
 
 _TIERING = "vllm.v1.kv_offload.tiering.base"
-_CALLS = [f"{_TIERING}:SecondaryTierManager.block_size_bytes"]
+_MANAGER = "vllm.v1.kv_offload.tiering.manager"
+_CALLS = [
+    f"{_TIERING}:SecondaryTierManager.block_size_bytes",
+    f"{_MANAGER}:CPUPrimaryTierOffloadingManager._get_num_free_chunks",
+    f"{_MANAGER}:CPUPrimaryTierOffloadingManager.prepare_read",
+    f"{_MANAGER}:TieringOffloadingManager._flush_pending_promotions",
+    f"{_MANAGER}:TieringOffloadingManager._maybe_process_finished_jobs",
+    "vllm.distributed.kv_transfer.kv_connector.v1.offloading.scheduler:OffloadingConnectorScheduler._lookup",
+]
 if not VLLM.is_before((0, 36)):
     _CALLS += [f"{_TIERING}:ParentContext", f"{_TIERING}:TransferJob.materialize"]
 _IMPLEMENTED = {"drain_jobs", "get_finished_jobs", "lookup", "submit_load", "submit_store"}
@@ -44,20 +53,20 @@ with VLLM.importing(*_CALLS):
         Locality,
         LookupResult,
         Medium,
+        OffloadingEvent,
         OffloadingSpec,
         OffloadKey,
+        OffloadPolicy,
         ReqContext,
         RequestOffloadingContext,
         ScheduleEndContext,
     )
     from vllm.v1.kv_offload.file_mapper import FileMapper
     from vllm.v1.kv_offload.tiering.base import JobResult, SecondaryTierManager, TransferJob
+    from vllm.v1.request import RequestStatus
 
     if unknown := SecondaryTierManager.__abstractmethods__ - _IMPLEMENTED:
         raise TypeError(f"a tier must implement {', '.join(sorted(unknown))}")
-
-LOOKUP_STARTS_LOAD = VLLM.is_before((0, 36))
-"""Whether vLLM loads a hit in the step of its lookup or never. From 0.36 on, it may load it in a later step."""
 
 
 class Tier(SecondaryTierManager):
@@ -86,11 +95,23 @@ class Tier(SecondaryTierManager):
             raise ConfigurationError(f"vLLM {VLLM.version} has no access_mode for tiers: remove it, or install 0.35")
         assert primary_kv_view is not None
         self.memory = primary_kv_view
+        self.can_read = VLLM.is_before((0, 35)) or self.access_mode.can_read
+        self.can_write = VLLM.is_before((0, 35)) or self.access_mode.can_write
 
-    if VLLM.is_before((0, 35)):
+    def on_new_request(self, req_context: ReqContext) -> RequestOffloadingContext:
+        """Asks for all chunks of each request, so that hits in vLLM's own caches keep Quarry's copies alive."""
+        preferences = RequestOffloadingContext() if VLLM.is_before((0, 35)) else super().on_new_request(req_context)
+        if self.can_write:
+            preferences.policy = OffloadPolicy.REQUEST_LEVEL
+        return preferences
 
-        def on_new_request(self, req_context: ReqContext) -> RequestOffloadingContext:
-            return RequestOffloadingContext()
+    def stored_event(self, keys: list[OffloadKey], context: ReqContext) -> OffloadingEvent:
+        origin: dict[str, object]
+        if VLLM.is_before((0, 36)):
+            origin = {"req_context": context}
+        else:
+            origin = {"req_id": context.req_id, "positions": list(map(context.get_offload_key_position, keys))}
+        return OffloadingEvent(keys=keys, medium=self.medium, removed=False, locality=self.locality, **origin)
 
 
 def allocate(job: TransferJob) -> bool:
@@ -101,6 +122,8 @@ def allocate(job: TransferJob) -> bool:
 class EngineConfig(NamedTuple):
     vllm_config: Any
     kv_cache_config: Any
+    connector: Any
+    """The scheduler's side of the connector, whose constructor is still running."""
 
 
 def engine_config() -> EngineConfig:
@@ -111,7 +134,9 @@ def engine_config() -> EngineConfig:
     """
     frame = inspect.currentframe()
     while frame is not None:
-        if frame.f_code.co_name == "__init__" and frame.f_locals.keys() >= set(EngineConfig._fields):
-            return EngineConfig(frame.f_locals["vllm_config"], frame.f_locals["kv_cache_config"])
+        if frame.f_code.co_name == "__init__" and frame.f_locals.keys() >= {"vllm_config", "kv_cache_config"}:
+            return EngineConfig(
+                frame.f_locals["vllm_config"], frame.f_locals["kv_cache_config"], frame.f_locals["self"]
+            )
         frame = frame.f_back
     raise VLLM.refusal("Its connector does not show the model's configuration, without which keys would be ambiguous.")

@@ -96,8 +96,8 @@ def test_a_request_loads_an_evicted_chunk_at_most_three_times(start: Start, evic
     start().run()
     engine = start()
     request = engine.add()
+    engine.step_and_wait()
     for _ in range(evictions):
-        engine.step_and_wait()
         engine.step()
         # The reset waits for the running load and then empties the CPU tier.
         engine.manager.reset_cache()

@@ -41,6 +41,7 @@ from vllm.v1.structured_output import StructuredOutputManager
 
 from quarry_store import LocalCluster, Namespace
 from quarry_store._engines.vllm_compat import VLLM
+from quarry_store._engines.vllm_connector import Connector
 from support import MIB, code_blocks, eventually, payload
 
 Layers = list[Any]
@@ -50,13 +51,14 @@ Adjust = Callable[[VllmConfig], object]
 BLOCK_TOKENS = 16
 CHUNK_TOKENS = 4 * BLOCK_TOKENS
 CHUNK_BYTES = 3 * MIB
+GPU_BYTES = 1024 * MIB
 # Four chunks, and the last token, which vLLM always computes.
 PROMPT = range(4 * CHUNK_TOKENS + 1)
 
 
-def attention(*, heads: int = 8, dtype: torch.dtype = torch.bfloat16, **window: int) -> Any:
+def attention(*, heads: int = 8, head_size: int = 128, dtype: torch.dtype = torch.bfloat16, **window: int) -> Any:
     """One layer of one worker, with full attention or a `sliding_window`."""
-    shape = {"block_size": BLOCK_TOKENS, "num_kv_heads": heads, "head_size": 128, "dtype": dtype}
+    shape = {"block_size": BLOCK_TOKENS, "num_kv_heads": heads, "head_size": head_size, "dtype": dtype}
     if VLLM.is_before((0, 35)):
         spec = kv_cache_interface.SlidingWindowSpec if window else kv_cache_interface.FullAttentionSpec
         return spec(**shape, **window)
@@ -94,12 +96,16 @@ def documented_config(cpu_chunks: int, settings: dict[str, object], connector: d
     return config
 
 
-def new_scheduler(model: ModelConfig, layers: Layers, transfer: KVTransferConfig, adjust: Adjust) -> Scheduler:
+def new_scheduler(
+    model: ModelConfig, layers: Layers, transfer: KVTransferConfig | None, adjust: Adjust, gpu_bytes: int = GPU_BYTES
+) -> Scheduler:
     config = VllmConfig(
         model_config=model,
         device_config=DeviceConfig("cpu"),
         cache_config=CacheConfig(block_size=BLOCK_TOKENS),
-        scheduler_config=SchedulerConfig(max_model_len=1024, is_encoder_decoder=False, async_scheduling=False),
+        scheduler_config=SchedulerConfig(
+            max_model_len=model.max_model_len, is_encoder_decoder=False, async_scheduling=False
+        ),
         kv_transfer_config=transfer,
     )
     config.cache_config.kv_cache_layout = "LBNHC"
@@ -109,7 +115,7 @@ def new_scheduler(model: ModelConfig, layers: Layers, transfer: KVTransferConfig
     worker = {f"model.layers.{index}.attn": layer for index, layer in enumerate(layers)}
     workers = [worker] * config.parallel_config.world_size
     groups = kv_cache_planning.get_global_kv_cache_groups(config, workers)
-    plan = config, workers, [1024 * MIB] * len(workers), groups
+    plan = config, workers, [gpu_bytes] * len(workers), groups
     if VLLM.is_before((0, 36)):
         cache = kv_cache_utils.generate_scheduler_kv_cache_config(kv_cache_planning.get_kv_cache_configs(*plan))
     else:
@@ -125,30 +131,40 @@ class Engine:
 
     def __init__(self, scheduler: Scheduler) -> None:
         self.scheduler = scheduler
-        self.connector = scheduler.connector.connector_scheduler
-        self.manager = self.connector.manager
-        (self.tier,) = self.manager.secondary_tiers
-        self.stored = []
-        self.cached_tokens = {}
+        if scheduler.connector:
+            self.connector = scheduler.connector.connector_scheduler
+            self.manager = self.connector.manager
+            (self.tier,) = self.manager.secondary_tiers
+        self.stored: list[bytes] = []
+        self.cached_tokens: dict[str, int] = {}
         # The constructor would start workers.
         self.core = EngineCore.__new__(EngineCore)
         self.core.vllm_config, self.core.scheduler, self.core.model_executor = scheduler.vllm_config, scheduler, Mock()
 
-    def add(self, prompt: range = PROMPT) -> str:
+    def request(self, prompt: Iterable[int], reply_tokens: int = 1) -> Request:
         hasher = kv_cache_utils.get_request_block_hasher(BLOCK_TOKENS, sha256, 0)
-        request = Request(uuid.uuid4().hex, list(prompt), SamplingParams(max_tokens=1), None, block_hasher=hasher)
+        sampling = SamplingParams(max_tokens=reply_tokens)
+        return Request(uuid.uuid4().hex, list(prompt), sampling, None, block_hasher=hasher)
+
+    def add(self, prompt: Iterable[int] = PROMPT) -> str:
+        request = self.request(prompt)
         self.scheduler.add_request(request)
         return request.request_id
 
     def step(self) -> bool:
         """Returns whether the engine is idle afterwards."""
         plan = self.scheduler.schedule()
-        self.cached_tokens.update({it.req_id: it.num_computed_tokens for it in plan.scheduled_new_reqs})
-        ids = list(plan.num_scheduled_tokens)
-        transfers = self._transfer(plan.kv_connector_metadata)
-        output = ModelRunnerOutput(req_ids=ids, sampled_token_ids=[[0] for _ in ids], kv_connector_output=transfers)
-        self.scheduler.update_from_output(plan, output)
+        self.scheduler.update_from_output(plan, self.execute(plan))
         return not self.scheduler.has_requests()
+
+    def execute(self, plan: Any) -> ModelRunnerOutput:
+        for new in plan.scheduled_new_reqs:
+            self.cached_tokens.setdefault(new.req_id, new.num_computed_tokens)
+        ids = list(plan.num_scheduled_tokens)
+        requests = [self.scheduler.requests[it] for it in ids]
+        tokens = [[] if it.num_computed_tokens < it.num_tokens else [0] for it in requests]
+        transfers = self._transfer(plan.kv_connector_metadata) if self.scheduler.connector else None
+        return ModelRunnerOutput(req_ids=ids, sampled_token_ids=tokens, kv_connector_output=transfers)
 
     def step_and_wait(self) -> None:
         self.step()
@@ -159,6 +175,7 @@ class Engine:
         eventually(self.step)
         assert self.tier.client.locked == 0
         assert not self.tier._requests
+        assert Connector(self.connector).free_chunks() == len(self.tier.memory)
         return self.cached_tokens.get(request)
 
     def run(self, prompt: range = PROMPT) -> int | None:
@@ -199,14 +216,17 @@ def model_config(folder: Path, **options: object) -> ModelConfig:
     return ModelConfig(str(folder), **defaults | options)
 
 
-@pytest.fixture(scope="module")
-def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def write_model(folder: Path) -> Path:
     """A model without weights."""
-    folder = tmp_path_factory.mktemp("model")
     config = {"model_type": "llama", "architectures": ["EmptyForCausalLM"], "num_key_value_heads": 8}
-    (folder / "config.json").write_text(json.dumps(config))
+    (folder / "config.json").write_text(json.dumps(config | {"max_position_embeddings": 1 << 18}))
     ModelRegistry.register_model("EmptyForCausalLM", EmptyForCausalLM)
     return folder
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return write_model(tmp_path_factory.mktemp("model"))
 
 
 @pytest.fixture
@@ -219,16 +239,17 @@ def start(folder: Path, cluster: LocalCluster, namespace: Namespace) -> Iterator
             *,
             layers: Layers = FULL,
             cpu_chunks: int = 16,
+            gpu_bytes: int = GPU_BYTES,
             model: dict[str, object] | None = None,
             connector: dict[str, object] | None = None,
             adjust: Adjust = lambda _: None,
             **settings: object,
         ) -> Engine:
-            defaults = {"cluster": str((own_cluster or cluster).file), "budget": 30}
+            defaults = {"cluster": str((own_cluster or cluster).file), "budget": 30, "extra_wait": 60}
             if own_cluster is None:
                 defaults["namespace"] = namespace.name
             transfer = documented_config(cpu_chunks, defaults | settings, connector or {})
-            scheduler = new_scheduler(model_config(folder, **model or {}), layers, transfer, adjust)
+            scheduler = new_scheduler(model_config(folder, **model or {}), layers, transfer, adjust, gpu_bytes)
             cleanup.callback(scheduler.shutdown)
             return Engine(scheduler)
 

@@ -92,14 +92,23 @@ def serve(
         yield Server(port, log)
 
 
-def documented_transfer(cluster: Path, page: str = "docs/use/engines/vllm.md", block: int = 0) -> dict[str, Any]:
-    """The `--kv-transfer-config` of a command in the manual, for a small model and a slow host."""
+def documented_transfer(
+    cluster: Path, page: str = "docs/use/engines/vllm.md", block: int = 0, *, is_exact: bool = True
+) -> dict[str, Any]:
+    """The `--kv-transfer-config` of a command in the manual, for a small model and a slow host.
+
+    With `is_exact`, a hit has every stored block, however fast the model is.
+    """
 
     def adapt(fields: dict[str, Any]) -> dict[str, Any]:
         if "cpu_bytes_to_use" in fields:
             fields["cpu_bytes_to_use"] = 150_000_000
+            if is_exact:
+                fields["blocks_per_chunk"] = 1
         if fields.get("type") == "QuarryTier":
             fields.update(cluster=str(cluster), budget=20)
+            if is_exact:
+                fields["extra_wait"] = 60
         return fields
 
     words = shlex.split(code_blocks(page, "sh")[block].replace("\\\n", ""))
