@@ -9,6 +9,7 @@ token, and counts only for requests that could hit. The longest step is the sche
 
 import argparse
 import json
+import logging
 import os
 import random
 import shlex
@@ -109,7 +110,7 @@ def start_store(cleanup: ExitStack, store: str, tokens: int) -> dict[str, object
     cluster = cleanup.enter_context(quarry_store.up(memory=f"{gib}GiB"))
     with cluster.connect() as client:
         client.create_namespace("kv", copies=1)
-    return {**RECIPE["secondary_tiers"][0], "cluster": str(cluster.file)}
+    return {**RECIPE["secondary_tiers"][0], "cluster": str(cluster.file), "salt": "no weights"}
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -133,6 +134,7 @@ def parse_arguments() -> argparse.Namespace:
 
 def main() -> None:
     args = parse_arguments()
+    logging.getLogger("vllm").setLevel(logging.ERROR)
     print("workload       users  store   cached  median wait  longest wait  longest step", flush=True)
     for workload, users, store in product(args.workloads, args.users, args.stores):
         with ExitStack() as cleanup:

@@ -16,7 +16,7 @@ else
 fi
 
 export PYTHONPATH=$python/tests:$python/tests/engines${PYTHONPATH:+:$PYTHONPATH}
-export VLLM_LOGGING_LEVEL=${VLLM_LOGGING_LEVEL:-ERROR} OMP_NUM_THREADS=1 QUARRY_OWN_NETWORK=1
+export OMP_NUM_THREADS=1 QUARRY_OWN_NETWORK=1
 unset PYTHONDONTWRITEBYTECODE
 exec unshare --map-root-user --net --mount \
     sh -c 'ip link set lo up && mount -t tmpfs shm /dev/shm && exec "$@"' sh python "$python/bench/serving.py" "$@"

@@ -232,9 +232,9 @@ class Admission:
         """A lookup may take half of the time of computing, which leaves the other half for the load."""
         answer = request.unfinished_answer()
         computing = self.compute_rate.seconds(self._step.deferred_tokens + len(plan.prompt.wanted))
-        if answer is None or computing is None:
+        if answer is None or answer.sent_at is None or computing is None:
             return False
-        return time.monotonic() - answer.asked_at > computing / 2 + self._extra_wait
+        return time.monotonic() - answer.sent_at > computing / 2 + self._extra_wait
 
     def _walk_without_loads(self, plan: Plan) -> Walk:
         """vLLM would wait for any chunk that is being loaded, so the hit must end before the first of them."""

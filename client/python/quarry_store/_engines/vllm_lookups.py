@@ -14,7 +14,7 @@ _JOB_KEYS_MAX = 2048
 @dataclass(slots=True, eq=False)
 class Answer:
     name: bytes
-    asked_at: float
+    sent_at: float | None = None
     result: LookupResult = LookupResult.RETRY
     users: int = 0
     is_locked: bool = False
@@ -32,12 +32,11 @@ class Lookups:
 
     def ask(self, names: Iterable[bytes]) -> list[Answer]:
         """Returns one answer per name, which the caller must release. A new one is RETRY until its lookup ends."""
-        now = time.monotonic()
         answers = []
         for name in names:
             answer = self._shared.get(name)
             if answer is None or answer.result is LookupResult.MISS:
-                answer = self._shared[name] = Answer(name, now)
+                answer = self._shared[name] = Answer(name)
                 self._unsent.append(answer)
             answer.users += 1
             answers.append(answer)
@@ -47,6 +46,10 @@ class Lookups:
         """Starts the lookups of the new answers."""
         while batch := self._unsent[:_JOB_KEYS_MAX]:
             del self._unsent[:_JOB_KEYS_MAX]
+            now = time.monotonic()
+            for answer in batch:
+                answer.sent_at = now
+
             try:
                 self._submit(self._client.lookup([it.name for it in batch]), partial(self._finish, batch))
             except Exception:
