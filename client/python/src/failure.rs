@@ -226,7 +226,7 @@ impl From<BlockError> for Exception {
             BlockError::NotCache { .. } => Self::new(Kind::Configuration, error),
             BlockError::Skipped { .. } => Self::new(Kind::Unavailable, error),
             BlockError::Lapsed => Self::new(Kind::PinExpired, error),
-            BlockError::Queued { .. } => Self::new(Kind::Deadline, error),
+            BlockError::Queued { .. } | BlockError::Busy { .. } => Self::new(Kind::Deadline, error),
             BlockError::TooManyJobs { .. } | BlockError::Full { .. } | BlockError::Limited => {
                 Self::transient(Kind::NoSpace, error)
             }

@@ -64,7 +64,7 @@ impl BlockClient {
     }
 
     /// Finds and locks blocks. A locked block can be loaded despite eviction and deletes, without a meta node.
-    /// [`BlockOptions::lease_hits`] makes one exception.
+    /// [`BlockOptions::lease_hits`] makes one exception. A repeated key is looked up once, and locked each time.
     ///
     /// If too much of the cache is locked, only the leading hits are reported, with [`BlockError::Limited`].
     pub fn lookup(&self, keys: &[BlockKey], group: Option<Group>) -> BoxFuture<'_, Outcome> {

@@ -1,6 +1,7 @@
 //! Why a block missed, and whether that indicates an outage.
 
 use crate::{CallError, ConnectError, DeleteError, GetError, NamespaceError, PinError, PutError, Refusal};
+use std::time::Duration;
 
 /// Why blocks were not found, loaded, stored or cleared.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -71,6 +72,15 @@ pub enum BlockError {
         "a hit could not be pinned, and its lease ended before its load; turn lease_hits off if this happens often"
     )]
     Lapsed,
+    /// A step timed out after this process could not run it for half of its budget. The cluster may be healthy.
+    #[error(
+        "this process was busy or paused for {} ms, so a job exceeded its budget: give it more CPU time, or raise the budget",
+        stalled.as_millis()
+    )]
+    Busy {
+        /// How long the step could not run.
+        stalled: Duration,
+    },
 }
 
 impl BlockError {

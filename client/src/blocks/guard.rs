@@ -1,13 +1,20 @@
 //! Limits how long a slow or failed cluster can delay an engine.
 //!
-//! The *budget* is the time allowed for one lookup, or one slice of a transfer. A *window* limits the bytes in flight.
+//! The *budget* is the time allowed for one *step*: a piece of a lookup, or a slice of a transfer.
 //! Circuit breakers for lookups and stores fail calls at once during an outage. A bad path to a data node is no outage:
 //! the client skips it, so only that node's blocks miss. Loads need only data nodes, and so have no breaker.
+//! A busy client is no outage either: a step waits for its window outside the budget, and a stalled one opens no breaker.
 //!
 //! Lookups, block loads and stores run their steps through the [`Guard`]. See `docs/internals/slow-nodes.md` for all
 //! rules about slow and failed nodes.
 
-use super::{BlockError, BlockKey, breaker::Breaker};
+use super::{
+    BlockError, BlockKey,
+    breaker::Breaker,
+    pieces::PIECE_VALUES,
+    stall,
+    window::{FAST_DIVISOR, Window},
+};
 use crate::{
     Client, GetError, Key, Namespace, PutError, PutMode, Version,
     read::resolve::cache::ValueLocation,
@@ -16,25 +23,19 @@ use crate::{
 };
 use futures::{StreamExt as _, stream::FuturesOrdered};
 use std::{
+    pin::pin,
     slice,
     sync::atomic::{AtomicBool, Ordering},
     time::Duration,
 };
-use tokio::{
-    sync::Semaphore,
-    time::{Instant, timeout},
-};
+use tokio::time::Instant;
 
 /// A transfer proceeds in slices of at most this size. Each has its own budget, so size alone fails no transfer.
-const SLICE_KIB: u32 = 32 << 10;
+const SLICE_KIB: usize = 32 << 10;
 /// A part counts as at least this size, which limits a slice to 1,024 parts.
-const PART_KIB_MIN: u32 = 32;
-/// Data in flight per direction. More would make concurrent slices exceed their budgets together.
-const WINDOW_KIB: usize = 2 * SLICE_KIB as usize;
-/// A slice is fast if it takes less than this fraction of its budget.
-const FAST_DIVISOR: u32 = 4;
-/// The longest wait for the window, in budgets.
-const QUEUE_BUDGETS: u32 = 10;
+const PART_KIB_MIN: usize = 32;
+/// Data in flight per direction, until the path has proved fast. The client's `window_bytes` is the most.
+const WINDOW_KIB_MIN: usize = 2 * SLICE_KIB;
 /// Enough keys for a probe to reach the shards of the failed call.
 const PROBE_KEYS_MAX: usize = 256;
 /// The client finds a node silent within half the budget, and within this time.
@@ -57,8 +58,15 @@ pub(super) enum Route {
 /// The block parts that are transferred within one budget.
 pub(super) struct Slice<T> {
     /// The room that they take in the window.
-    kib: u32,
+    kib: usize,
     pub(super) parts: Vec<T>,
+}
+
+/// The result of a slice.
+pub(super) struct Transferred<T> {
+    pub(super) result: T,
+    /// Whether all its bytes have moved, so that its time shows the speed of the path.
+    pub(super) is_complete: bool,
 }
 
 pub(super) struct Guard {
@@ -67,8 +75,10 @@ pub(super) struct Guard {
     pub(super) budget: Duration,
     lookups: Breaker,
     stores: Breaker,
-    load_window: Semaphore,
-    store_window: Semaphore,
+    load_window: Window,
+    store_window: Window,
+    /// For the steps of stores that move no blocks. Lookups have their own window, because a request waits for them.
+    pub(super) inspections: Window,
     /// By [`Route`], whether the last large slice was fast.
     is_fast: [AtomicBool; 3],
 }
@@ -76,6 +86,7 @@ pub(super) struct Guard {
 impl Guard {
     pub(super) fn new(client: Client, namespace: Namespace, budget: Duration) -> Self {
         client.skip_silent_nodes(SILENCE_LIMIT_MAX.min(budget / 2));
+        let window_kib = WINDOW_KIB_MIN..=WINDOW_KIB_MIN.max(client.shared().session.options.window_bytes >> 10);
         Self {
             client,
             namespace,
@@ -83,8 +94,9 @@ impl Guard {
             lookups: Breaker::new(Some(budget), LOOKUP_PROBE_PAUSE),
             // A store probe may take any time: in a full cache, a healthy put may wait seconds for eviction.
             stores: Breaker::new(None, STORE_PROBE_PAUSE),
-            load_window: Semaphore::new(WINDOW_KIB),
-            store_window: Semaphore::new(WINDOW_KIB),
+            load_window: Window::new("transfers", window_kib.clone(), budget),
+            store_window: Window::new("transfers", window_kib, budget),
+            inspections: Window::fixed("stores", PIECE_VALUES, budget),
             is_fast: Default::default(),
         }
     }
@@ -98,22 +110,28 @@ impl Guard {
         }
     }
 
-    /// Runs `step` within the budget, once the window has room for `kib`.
-    pub(super) async fn run<T>(&self, route: Route, kib: u32, step: impl Future<Output = T>) -> Result<T, BlockError> {
+    /// Runs `step` within the budget, once `window` has room for `amount`.
+    ///
+    /// The step must report its own errors. The waiting steps then find the breaker open, and an outage costs one budget.
+    pub(super) async fn run<T>(
+        &self,
+        route: Route,
+        window: &Window,
+        amount: usize,
+        step: impl Future<Output = T>,
+    ) -> Result<T, BlockError> {
         self.check(route)?;
-        let window = if matches!(route, Route::Store) { &self.store_window } else { &self.load_window };
-        let room = timeout(QUEUE_BUDGETS * self.budget, window.acquire_many(kib)).await;
-        let _room = room.map_err(|_| BlockError::Queued { what: "transfers" })?;
+        let _room = window.admit(amount).await?;
         self.check(route)?;
-        Ok(with_deadline(Instant::now() + self.budget, step).await)
+        Ok(with_deadline(Instant::now() + self.budget, stall::measure(self.budget, pin!(step))).await)
     }
 
     /// Runs `step` for each of `slices`, and passes the results to `on_result` in order. Starts no further slice once that
     /// has returned false.
     ///
-    /// Two slices overlap, so that one moves bytes while the other waits for the meta nodes. On a path where a slice needs
+    /// Slices overlap, so that some move bytes while others wait for the meta nodes. On a path where a slice needs
     /// much of its budget, they run one after the other.
-    pub(super) async fn run_slices<S, T, F: Future<Output = T>>(
+    pub(super) async fn run_slices<S, T, F: Future<Output = Transferred<T>>>(
         &self,
         route: Route,
         slices: Vec<Slice<S>>,
@@ -122,19 +140,27 @@ impl Guard {
     ) {
         let is_fast = &self.is_fast[route as usize];
         let step = &step;
-        let run = |Slice { kib, parts }: Slice<S>| async move {
-            let timed = async { (Instant::now(), step(parts).await) };
-            let (began, result) = self.run(route, kib, timed).await?;
-            if let Some(was_fast) = was_fast(kib, began.elapsed(), self.budget) {
-                is_fast.store(was_fast, Ordering::Relaxed);
-            }
-            Ok::<T, BlockError>(result)
+        let window = if matches!(route, Route::Store) { &self.store_window } else { &self.load_window };
+        let run = |Slice { kib, parts }: Slice<S>| {
+            let timed = async move {
+                let began = Instant::now();
+                let Transferred { result, is_complete } = step(parts).await;
+                window.record(kib, began.elapsed(), is_complete);
+                if let Some(was_fast) = was_fast(kib, began.elapsed(), self.budget) {
+                    is_fast.store(was_fast, Ordering::Relaxed);
+                }
+                result
+            };
+            self.run(route, window, kib, Box::pin(timed))
         };
+
         let mut waiting = slices.into_iter();
         let mut running = FuturesOrdered::new();
         let mut goes_on = true;
         loop {
-            let width = if is_fast.load(Ordering::Relaxed) { 2 } else { 1 };
+            // More than two slices start only into free room, so that they do not lengthen the wait of other jobs.
+            let fitting = running.len() + window.free() / SLICE_KIB;
+            let width = if is_fast.load(Ordering::Relaxed) { fitting.max(2) } else { 1 };
             while goes_on
                 && running.len() < width
                 && let Some(slice) = waiting.next()
@@ -158,10 +184,17 @@ impl Guard {
         value.copies.iter().any(|copy| !paths.skips(copy.region.node, Traffic::Transfer(Direction::Read)))
     }
 
+    /// Returns the cause of an `error` in the current step: a stall of this process, if that explains it.
+    pub(super) fn explain(&self, error: impl Into<BlockError>) -> BlockError {
+        let failure = error.into();
+        let stalled = stall::so_far();
+        if failure.is_outage() && stalled >= self.budget / 2 { BlockError::Busy { stalled } } else { failure }
+    }
+
     /// Reports a failed read of a manifest. An unreachable holder is no outage.
     pub(super) fn report_manifest(&self, head: &Key, error: GetError) -> BlockError {
         match error {
-            GetError::Unreachable { .. } => error.into(),
+            GetError::Unreachable { .. } => self.explain(error),
             _ => self.report(slice::from_ref(head), error),
         }
     }
@@ -169,7 +202,7 @@ impl Guard {
     /// Reports a failed put that started at `began`. It is no outage if its batch was `partly` stored, or if a path has
     /// failed since: later puts avoid that node.
     pub(super) fn report_put(&self, began: Instant, partly: bool, error: PutError) -> BlockError {
-        let failure = put_failure(&self.client, began, error);
+        let failure = self.explain(put_failure(&self.client, began, error));
         if !partly && !self.client.has_path_failed_since(began) {
             let client = self.client.clone();
             let namespace = self.namespace.clone();
@@ -186,7 +219,7 @@ impl Guard {
 
     /// Reports the error of a call to the meta nodes for `keys`, and returns it.
     pub(super) fn report(&self, keys: &[Key], error: impl Into<BlockError>) -> BlockError {
-        let failure = error.into();
+        let failure = self.explain(error);
         let namespace = self.namespace.clone();
         let keys = keys[..keys.len().min(PROBE_KEYS_MAX)].to_vec();
         self.lookups.report(&failure, move || probe_lookup(namespace.clone(), keys.clone()));
@@ -195,7 +228,7 @@ impl Guard {
 }
 
 /// Whether a slice of `kib` was fast enough for the next ones to overlap. `None` if it was too small to tell.
-fn was_fast(kib: u32, took: Duration, budget: Duration) -> Option<bool> {
+fn was_fast(kib: usize, took: Duration, budget: Duration) -> Option<bool> {
     if kib >= SLICE_KIB / 2 { Some(took < budget / FAST_DIVISOR) } else { None }
 }
 
@@ -222,7 +255,7 @@ async fn probe_store(client: Client, namespace: Namespace) -> Result<(), BlockEr
 pub(super) fn slices<T>(parts: Vec<T>, bytes: impl Fn(&T) -> usize) -> Vec<Slice<T>> {
     let mut slices: Vec<Slice<T>> = Vec::new();
     for part in parts {
-        let kib = u32::try_from(bytes(&part) >> 10).unwrap_or(SLICE_KIB).max(PART_KIB_MIN);
+        let kib = (bytes(&part) >> 10).max(PART_KIB_MIN);
         if let Some(last) = slices.last_mut()
             && last.kib + kib <= SLICE_KIB
         {

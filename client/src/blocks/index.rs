@@ -35,6 +35,10 @@ use tokio::time::Instant;
 const HIT_LEASE_MS: u32 = 2_000;
 pub(super) const HIT_LEASE: Duration = Duration::from_millis(HIT_LEASE_MS as u64);
 
+/// A leader ranks a call's values a millisecond higher for each key that follows. The next piece of a job is sent later,
+/// which would outrank them if it has few keys. So this many are added.
+const NEXT_PIECE_KEYS: usize = 1_000;
+
 /// What a call does with the values that it finds.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Access {
@@ -80,7 +84,7 @@ struct Batch<'a> {
     shard: ShardId,
     /// Their indices among all keys.
     indices: &'a [usize],
-    /// The keys of this shard in later requests.
+    /// The keys of this shard in later requests, and those of later pieces.
     following: usize,
     piggyback: Piggyback<'a>,
 }
@@ -116,12 +120,14 @@ impl Index {
     }
 
     /// Finds `keys`, and starts again if a restore changes the number of shards meanwhile.
-    pub(super) async fn find(&self, keys: &[Key], access: Access) -> Result<Found, BlockError> {
+    ///
+    /// About `later` values of the same prompt follow in further pieces. Eviction takes those first.
+    pub(super) async fn find(&self, keys: &[Key], later: usize, access: Access) -> Result<Found, BlockError> {
         let session = self.session();
         let deadline = session.deadline()?;
         while !self.is_old_cluster() {
             let shards = session.control.shards();
-            match calls::call(session, "lookup", Box::pin(self.look_up(keys, access, deadline))).await {
+            match calls::call(session, "lookup", Box::pin(self.look_up(keys, later, access, deadline))).await {
                 Err(CallError::Refused(refusal)) if Cause::of(&refusal) == Cause::StateVersion => {
                     self.lookup.record_refusal();
                 }
@@ -132,14 +138,15 @@ impl Index {
         Box::pin(self.find_in_old_cluster(keys, access, deadline)).await
     }
 
-    async fn look_up(&self, keys: &[Key], access: Access, deadline: Instant) -> Result<Found, CallError> {
+    async fn look_up(&self, keys: &[Key], later: usize, access: Access, deadline: Instant) -> Result<Found, CallError> {
         let session = self.session();
         let namespace = self.namespace.info().id;
         let by_shard = resolve::by_shard(&session.control, namespace, keys);
+        let later = if later > 0 { later + NEXT_PIECE_KEYS } else { 0 };
         let mut batches = Vec::new();
         for (&shard, all) in &by_shard {
             for (number, indices) in (1..).zip(all.chunks(KEYS_PER_CALL_MAX)) {
-                let following = all.len().saturating_sub(number * KEYS_PER_CALL_MAX);
+                let following = all.len().saturating_sub(number * KEYS_PER_CALL_MAX) + later;
                 // Only a log entry carries releases. A call that is unlikely to write one would just delay them.
                 let releases =
                     if matches!(access, Access::PinHeads | Access::PinParts) { PINS_PER_CALL_MAX } else { 0 };

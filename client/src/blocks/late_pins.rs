@@ -9,6 +9,7 @@ use super::{
     BlockError,
     hit::Hit,
     index::{Access, HIT_LEASE, Index},
+    pieces::piece_length,
 };
 use crate::{Key, with_deadline};
 use futures::{StreamExt as _, stream::FuturesUnordered};
@@ -94,9 +95,10 @@ async fn run(index: Arc<Index>, mut arrivals: mpsc::UnboundedReceiver<Waiting>, 
             queue.push_back(waiting);
         }
         queue.extend(Waiting::of(&unpinned));
-        let hits = take_due(&mut queue, Instant::now() + BATCH_WINDOW);
-        if !hits.is_empty() {
-            calls.push(running.track_future(try_pin(&index, hits)));
+        let mut hits = take_due(&mut queue, Instant::now() + BATCH_WINDOW);
+        while !hits.is_empty() {
+            let length = piece_length(hits.iter().map(|hit| hit.parts.len()));
+            calls.push(running.track_future(try_pin(&index, hits.drain(..length).collect())));
         }
     }
 }
@@ -123,7 +125,7 @@ async fn try_pin(index: &Index, mut hits: Vec<Arc<Hit>>) -> Vec<Arc<Hit>> {
 /// Pins `hits` now. One that has vanished keeps its lease.
 pub(super) async fn pin(index: &Index, hits: &[Arc<Hit>]) -> Result<(), BlockError> {
     let keys: Vec<Key> = hits.iter().flat_map(|hit| &hit.parts).cloned().collect();
-    let found = Box::pin(index.find(&keys, Access::PinParts)).await?;
+    let found = Box::pin(index.find(&keys, 0, Access::PinParts)).await?;
     for hit in hits {
         hit.adopt(&found.kept);
     }

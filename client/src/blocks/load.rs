@@ -4,7 +4,7 @@
 
 use super::{
     BlockError, Outcome,
-    guard::{Guard, Route, slices},
+    guard::{Guard, Route, Transferred, slices},
     hit::Hit,
     index::Index,
     late_pins,
@@ -105,7 +105,10 @@ pub(super) async fn load(
         }
         true
     };
-    let step = |slice| read_slice(guard, &finder.index, slice, &targets);
+    let step = |slice| async {
+        let result = read_slice(guard, &finder.index, slice, &targets).await;
+        Transferred { is_complete: result.iter().all(|part| matches!(part.was_found, Ok(true))), result }
+    };
     guard.run_slices(Route::Load, slices(parts, |part| part.bytes), step, record).await;
     for (is_ok, unread) in outcome.ok.iter_mut().zip(unread) {
         *is_ok &= unread == 0;
@@ -186,7 +189,7 @@ async fn read(
         if kept.is_leased() && matches!(got, Err(GetError::PinOver)) {
             lapsed.push(part);
         } else {
-            let was_found = got.map(|it| it.is_some()).map_err(BlockError::from);
+            let was_found = got.map(|it| it.is_some()).map_err(|error| guard.explain(error));
             found.push(PartResult { block: part.block, was_found });
         }
     }

@@ -21,14 +21,14 @@ pub(super) struct Locks(HashMap<Key, Lock>);
 impl Locks {
     /// Locks `hit`, and returns the hit that the lock holds now. A new hit replaces the old one, unless it only leases
     /// the same block. The old hit then stays, because earlier lookups may rely on its pin.
-    pub(super) fn lock(&mut self, head: Key, hit: Arc<Hit>, expires: Instant) -> &Arc<Hit> {
+    pub(super) fn lock(&mut self, head: Key, hit: Arc<Hit>, times: usize, expires: Instant) -> &Arc<Hit> {
         let lock = self.0.entry(head).or_insert_with(|| Lock { block: Arc::clone(&hit), count: 0, expires });
         if lock.count > 0 && hit.is_leased() && lock.block.is_same(&hit) {
             lock.block.absorb(&hit);
         } else {
             lock.block = hit;
         }
-        lock.count += 1;
+        lock.count += times;
         lock.expires = expires;
         &lock.block
     }

@@ -1,4 +1,4 @@
-//! Runs lookups within their budget, and keeps their hits locked.
+//! Runs lookups piece by piece, and keeps their hits locked.
 //!
 //! A miss writes no log entry, whereas pinning the hits writes one per shard. With the option `lease_hits`, the leaders
 //! may lease the hits instead, and a hit is then pinned only if it has to wait for its block load.
@@ -14,11 +14,14 @@ use super::{
     late_pins::LatePins,
     layout::Group,
     locks::Locks,
+    pieces::{Distinct, PIECE_BLOCKS, PIECE_VALUES},
     search::Search,
     uses::{Known, Uses},
+    window::Window,
 };
 use crate::Key;
 use parking_lot::Mutex;
+use quarry_wire::manifest::Manifest;
 use std::{
     sync::{
         Arc,
@@ -26,13 +29,15 @@ use std::{
     },
     time::Duration,
 };
-use tokio::{
-    sync::{Semaphore, SemaphorePermit},
-    time::{Instant, sleep, timeout},
-};
+use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
-const CONCURRENT_MAX: usize = 16;
+/// The values that concurrent pieces may ask for.
+const WINDOW_VALUES: usize = 2 * PIECE_VALUES;
+/// A piece counts as at least this many values, so that at most 16 run at once.
+const VALUES_MIN: usize = WINDOW_VALUES / 16;
+/// A cautious guess at the values of a block, until a lookup has found one.
+const FIRST_VALUES_PER_BLOCK: usize = 16;
 /// Below state version 10, a shard grants a client 128 pins. Merging keeps many small lookups below that.
 const SPARSE_PINS_MAX: usize = 16;
 /// A pin with fewer locked parts than this is *sparse*. One pin of such a shard holds about twice as many.
@@ -47,7 +52,9 @@ pub(super) struct Finder {
     lock_ttl: Duration,
     lease_hits: bool,
     late_pins: LatePins,
-    running: Semaphore,
+    window: Window,
+    /// The values of the largest block in the last piece with a hit. It predicts the work of the next piece.
+    values_per_block: AtomicUsize,
     lookups: AtomicUsize,
     _expiry: AbortOnDropHandle<()>,
 }
@@ -58,7 +65,6 @@ impl Finder {
         let late_pins = LatePins::start(Arc::clone(&index));
         let locks = Arc::default();
         let expiry = AbortOnDropHandle::new(tokio::spawn(expire(Arc::clone(&locks), lock_ttl / 8)));
-        let running = Semaphore::new(CONCURRENT_MAX);
         Self {
             index,
             guard,
@@ -67,38 +73,43 @@ impl Finder {
             lock_ttl,
             lease_hits,
             late_pins,
-            running,
+            window: Window::fixed("lookups", WINDOW_VALUES, options.budget),
+            values_per_block: AtomicUsize::new(FIRST_VALUES_PER_BLOCK),
             lookups: AtomicUsize::new(0),
             _expiry: expiry,
         }
     }
 
-    /// Locks the blocks that exist.
+    /// Locks the blocks that exist, once for each time that `heads` names them.
     pub(super) async fn lookup(&self, heads: Vec<Key>, group: Option<Group>) -> Outcome {
-        let mut outcome = Outcome::misses(heads.len());
-        let found = self.find(&heads, group, &mut outcome).await;
+        let mut outcome = Outcome::misses(0);
+        let distinct = Distinct::of(&heads);
+        let found = self.find(&distinct, group, &mut outcome, |first, hits| self.lock(&distinct, first, hits)).await;
+        outcome.ok = distinct.indices.iter().map(|index| found[*index].is_some()).collect();
+
         // `uses.rs` remembers the hits before the first miss, to touch the prompt in order once the rest is stored.
         let as_existing = |(head, block): (&Key, &Option<Arc<Hit>>)| {
             Some(Known { head: head.clone(), manifest: block.as_ref()?.manifest })
         };
-        self.uses.looked_up(&heads, heads.iter().zip(&found).map_while(as_existing).collect());
+        self.uses.looked_up(&distinct.keys, distinct.keys.iter().zip(&found).map_while(as_existing).collect());
+        outcome
+    }
+
+    /// Locks the `hits` of the piece that begins at the index `first` of `heads`.
+    fn lock(&self, heads: &Distinct, first: usize, hits: &[Option<Arc<Hit>>]) {
         let mut locks = self.locks.lock();
         let expires = Instant::now() + self.lock_ttl;
         let mut to_pin = Vec::new();
-        for ((head, block), ok) in heads.into_iter().zip(found).zip(&mut outcome.ok) {
-            if let Some(block) = block {
-                let is_leased = block.is_leased();
-                let locked = locks.lock(head, block, expires);
-                // The lock may still have an earlier pin, and gets a new one anyway. A pin is released only as a whole,
-                // so a prefix that is always locked would otherwise keep the other blocks of that pin forever.
-                if is_leased {
-                    to_pin.push(Arc::clone(locked));
-                }
-                *ok = true;
+        for (index, hit) in (first..).zip(hits) {
+            let Some(hit) = hit else { continue };
+            let locked = locks.lock(heads.keys[index].clone(), Arc::clone(hit), heads.counts[index], expires);
+            // The lock may still have an earlier pin, and gets a new one anyway. A pin is released only as a whole,
+            // so a prefix that is always locked would otherwise keep the other blocks of that pin forever.
+            if hit.is_leased() {
+                to_pin.push(Arc::clone(locked));
             }
         }
         self.late_pins.schedule(&to_pin);
-        outcome
     }
 
     /// Like [`Self::lookup`], for a load that holds the hits itself.
@@ -108,57 +119,91 @@ impl Finder {
         group: Option<Group>,
         outcome: &mut Outcome,
     ) -> Vec<Option<Arc<Hit>>> {
-        let found = self.find(heads, group, outcome).await;
-        self.late_pins.schedule(&Vec::from_iter(found.iter().flatten().filter(|hit| hit.is_leased()).cloned()));
-        found
-    }
-
-    /// Finds the blocks that exist, within one budget. Returns one entry per head, and records errors in `outcome`.
-    async fn find(&self, heads: &[Key], group: Option<Group>, outcome: &mut Outcome) -> Vec<Option<Arc<Hit>>> {
-        let mut found = vec![None; heads.len()];
         if heads.is_empty() {
-            return found;
+            return Vec::new();
         }
-        let step = async {
-            let _permit = self.acquire_permit().await?;
-            let (searched, ()) = tokio::join!(self.search(heads, group, &mut found, outcome), self.merge_pins());
-            searched.map_err(|error| self.guard.report(heads, error))
+        let distinct = Distinct::of(heads);
+        let pin_later = |_, hits: &[Option<Arc<Hit>>]| {
+            self.late_pins.schedule(&Vec::from_iter(hits.iter().flatten().filter(|hit| hit.is_leased()).cloned()));
         };
-        let result = self.guard.run(Route::Lookup, 0, Box::pin(step)).await.flatten();
-        outcome.check(result);
-        if found.len() < heads.len() {
-            found.resize(heads.len(), None);
-            outcome.fail(BlockError::Limited);
+        let found = self.find(&distinct, group, outcome, pin_later).await;
+        distinct.indices.iter().map(|index| found[*index].clone()).collect()
+    }
+
+    /// Returns one entry per distinct head. Stops at the first piece that fails, and records errors in `outcome`.
+    ///
+    /// `keep` gets each piece's first index and hits at once, because their lease may end before the last piece does.
+    async fn find(
+        &self,
+        heads: &Distinct,
+        group: Option<Group>,
+        outcome: &mut Outcome,
+        keep: impl Fn(usize, &[Option<Arc<Hit>>]),
+    ) -> Vec<Option<Arc<Hit>>> {
+        let mut found = Vec::with_capacity(heads.keys.len());
+        let mut length = PIECE_BLOCKS;
+        while found.len() < heads.keys.len() {
+            let rest = &heads.keys[found.len()..];
+            let (piece, later) = rest.split_at(length.min(rest.len()));
+            let mut hits = vec![None; piece.len()];
+            let result = self.find_piece(piece, later.len(), group, &mut hits, outcome).await;
+            keep(found.len(), &hits);
+
+            // After large blocks, do not ask for many more heads than will fit.
+            length = PIECE_BLOCKS.min(2 * hits.len());
+            found.extend(hits);
+            if outcome.check(result).is_none() {
+                found.resize(heads.keys.len(), None);
+            }
         }
-        self.index.count(heads.len(), found.iter().flatten().count());
+
+        if !found.is_empty() {
+            self.index.count(heads.indices.len(), heads.indices.iter().filter(|it| found[**it].is_some()).count());
+        }
         found
     }
 
-    /// Waits for a permit to run a lookup. Gives up after half the budget: a lookup that started later could time out
-    /// on a healthy cluster and open the breaker.
-    async fn acquire_permit(&self) -> Result<SemaphorePermit<'_>, BlockError> {
-        let permit = timeout(self.guard.budget / 2, self.running.acquire()).await;
-        Ok(permit.map_err(|_| BlockError::Queued { what: "lookups" })?.expect("the semaphore is never closed"))
-    }
-
-    /// Fills `hits`, and cuts it off at the first block that a shard refused to pin because too much is pinned.
-    async fn search(
+    /// Searches the leading `heads` that fit a piece within one budget, and shortens `hits` to them.
+    async fn find_piece(
         &self,
         heads: &[Key],
+        later: usize,
         group: Option<Group>,
         hits: &mut Vec<Option<Arc<Hit>>>,
         outcome: &mut Outcome,
     ) -> Result<(), BlockError> {
+        let values = (heads.len() * self.values_per_block.load(Ordering::Relaxed)).clamp(VALUES_MIN, PIECE_VALUES);
+        let step = async {
+            let (searched, ()) = tokio::join!(self.search(heads, later, group, hits, outcome), self.merge_pins());
+            searched.map_err(|error| self.guard.report(heads, error))
+        };
+        let searched = self.guard.run(Route::Lookup, &self.window, values, Box::pin(step)).await??;
+
+        if let Some(parts) = hits.iter().flatten().map(|hit| hit.manifest.map_or(0, Manifest::parts)).max() {
+            self.values_per_block.store(1 + parts, Ordering::Relaxed);
+        }
+        if hits.len() < searched { Err(BlockError::Limited) } else { Ok(()) }
+    }
+
+    /// Runs a [`Search`], and a second one if its leases do not suffice.
+    async fn search(
+        &self,
+        heads: &[Key],
+        later: usize,
+        group: Option<Group>,
+        hits: &mut Vec<Option<Arc<Hit>>>,
+        outcome: &mut Outcome,
+    ) -> Result<usize, BlockError> {
         let Self { index, guard, .. } = self;
         if self.lease_hits {
             let began = Instant::now();
-            Search { index, guard, heads, group, leases_hits: true, hits, outcome }.run().await?;
+            let searched = Search { index, guard, heads, later, group, leases_hits: true, hits, outcome }.run().await?;
             if !self.needs_pins(heads, hits, began.elapsed()) {
-                return Ok(());
+                return Ok(searched);
             }
             *hits = vec![None; heads.len()];
         }
-        Search { index, guard, heads, group, leases_hits: false, hits, outcome }.run().await
+        Search { index, guard, heads, later, group, leases_hits: false, hits, outcome }.run().await
     }
 
     /// Whether a search that has leased its hits must be repeated with pins. That is so if it has used up half of the
@@ -187,7 +232,7 @@ impl Finder {
         }
         let sparse = self.locks.lock().sparse_pins(DENSE_PARTS);
         if sparse.len() >= SPARSE_PINS_MAX
-            && let Ok(found) = Box::pin(self.index.find(&sparse.concat(), Access::PinParts)).await
+            && let Ok(found) = Box::pin(self.index.find(&sparse.concat(), 0, Access::PinParts)).await
         {
             self.locks.lock().move_to(&found.kept);
         }

@@ -25,8 +25,8 @@
 //! ```
 
 // `layout` maps blocks to values, and `index` finds those at the `leaders`. `lookup` (with `search`), `load`, `store` and
-// `clear` run the jobs, and `guard` limits their time. `locks` holds each `hit`, `late_pins` pins the leased ones, and
-// `keeper` renews the pins. `uses` tells eviction the order of a prompt.
+// `clear` run the jobs, in `pieces`, and `guard` (with `window`, `stall` and `breaker`) limits their time. `locks` holds
+// each `hit`, `late_pins` pins the leased ones, and `keeper` renews the pins. `uses` tells eviction the order of a prompt.
 mod breaker;
 mod clear;
 mod client;
@@ -45,10 +45,13 @@ mod locks;
 mod lookup;
 mod options;
 mod outcome;
+mod pieces;
 mod search;
+mod stall;
 mod stats;
 mod store;
 mod uses;
+mod window;
 
 pub use client::{BlockClient, Load};
 pub use error::BlockError;

@@ -12,7 +12,7 @@ const DURATION_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 pub struct BlockOptions {
     /// An existing namespace of class cache.
     pub namespace: String,
-    /// The time for a lookup, and for each 32 MiB of a transfer. The default is 1 s.
+    /// The time for each 2,048 blocks of a lookup, and for each 32 MiB of a transfer. The default is 1 s.
     pub budget: Duration,
     /// The time after a block's last lookup at which its locks end. The default is 60 s.
     pub lock_ttl: Duration,

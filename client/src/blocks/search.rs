@@ -1,4 +1,4 @@
-//! The calls of one lookup: from head keys to complete blocks. A block that needs a silent node counts as missing.
+//! The calls for one piece of a lookup: from head keys to complete blocks. A block that needs a silent node is missing.
 //!
 //! The first call finds whole blocks and manifests, and a second call finds the parts. In a cluster with only one
 //! shard, the leader also knows all parts. If it leases the hits, it adds the parts to its first reply, which saves the
@@ -19,6 +19,7 @@ use super::{
     index::{Access, Found, Index},
     keeper::Kept,
     layout::Group,
+    pieces::piece_length,
 };
 use crate::Key;
 use quarry_wire::manifest::{MANIFEST_BYTES, Manifest};
@@ -30,6 +31,8 @@ pub(super) struct Search<'a> {
     /// Knows which data nodes reads skip, and reports a manifest that cannot be read.
     pub(super) guard: &'a Guard,
     pub(super) heads: &'a [Key],
+    /// The number of blocks that the lookup has after `heads`.
+    pub(super) later: usize,
     pub(super) group: Option<Group>,
     /// Whether the leaders may lease the hits instead of pinning them.
     pub(super) leases_hits: bool,
@@ -48,10 +51,11 @@ struct Candidate {
 }
 
 impl Search<'_> {
-    /// Enters each complete block into `hits`.
-    pub(super) async fn run(mut self) -> Result<(), BlockError> {
+    /// Enters each complete block into `hits`. Returns the number of leading heads that it has searched, which is not all
+    /// if their parts exceed a piece.
+    pub(super) async fn run(mut self) -> Result<usize, BlockError> {
         let access = if self.leases_hits { Access::LeaseHeads(self.group) } else { Access::PinHeads };
-        let first = self.index.find(self.heads, access).await?;
+        let first = self.index.find(self.heads, self.later, access).await?;
         if let Some(refused) = first.refused_from {
             self.hits.truncate(refused);
         }
@@ -66,6 +70,13 @@ impl Search<'_> {
         let mut candidates = self.read_heads(&first, &others).await?;
         candidates.extend(&derived);
         candidates.sort_by_key(|candidate| candidate.position);
+
+        // Only the manifests show how large the blocks are. Leave those that do not fit to the next piece.
+        let fitting = piece_length(candidates.iter().map(|it| 1 + it.manifest.map_or(0, Manifest::parts)));
+        let searched = candidates.get(fitting).map_or(self.heads.len(), |next| next.position);
+        candidates.truncate(fitting);
+        self.hits.truncate(searched);
+        self.later += self.heads.len() - searched;
         self.find_parts(&first, candidates).await?;
 
         // If the parts of a derived manifest are missing, its CRC may have matched by chance. Read the real manifest,
@@ -74,7 +85,8 @@ impl Search<'_> {
         let doubtful: Vec<usize> = derived.iter().map(|candidate| candidate.position).collect();
         let mut corrected = self.read_heads(&first, &doubtful).await?;
         corrected.retain(|read| doubtful.binary_search(&read.position).is_ok_and(|at| derived[at] != *read));
-        self.find_parts(&first, corrected).await
+        self.find_parts(&first, corrected).await?;
+        Ok(searched)
     }
 
     /// Reconstructs a manifest from its head's key and version, if the result has the descriptor's CRC. That saves a read.
@@ -125,8 +137,9 @@ impl Search<'_> {
         if keys.is_empty() {
             return Ok(());
         }
-        let second =
-            self.index.find(&keys, if self.leases_hits { Access::LeaseParts } else { Access::PinParts }).await?;
+        let access = if self.leases_hits { Access::LeaseParts } else { Access::PinParts };
+        let later_parts = self.later * (keys.len() / unknown.len());
+        let second = self.index.find(&keys, later_parts, access).await?;
         for (candidate, range) in unknown {
             if second.refused_from.is_some_and(|refused| refused < range.end) {
                 self.hits.truncate(candidate.position);

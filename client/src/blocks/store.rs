@@ -6,15 +6,17 @@
 use super::{
     BlockError, BlockKey, Outcome,
     clear::accepts,
-    guard::{Guard, Route, slices},
+    guard::{Guard, Route, Transferred, slices},
     heads::{self, Head},
     index::{Access, Index},
     layout::{Group, Values},
+    pieces::{PIECE_BLOCKS, piece_length},
     uses::{Known, Uses},
 };
 use crate::{GetError, Key, Namespace, PutError, PutItem, PutMode, Version, read::resolve::cache::Resolved};
 use bytes::Bytes;
 use quarry_wire::manifest::Manifest;
+use std::sync::Arc;
 use tokio::time::Instant;
 
 /// A job of up to this size opens its slabs while it checks its heads. They stay unused if its blocks exist.
@@ -59,7 +61,7 @@ struct Plan {
 pub(super) async fn store(
     guard: &Guard,
     index: &Index,
-    uses: &Uses,
+    uses: &Arc<Uses>,
     blocks: Vec<(BlockKey, Vec<Bytes>)>,
     group: Option<Group>,
 ) -> Outcome {
@@ -74,7 +76,8 @@ pub(super) async fn store(
     if guard.check(Route::Store).is_ok() && values().map(|it| it.bytes.len()).sum::<usize>() <= EAGER_BYTES_MAX {
         namespace.prepare_puts(values());
     }
-    let needs = guard.run(Route::Store, 0, Box::pin(inspect(guard, index, &keys, group))).await.flatten();
+    let counts = Vec::from_iter(blocks.iter().map(|block| 1 + block.as_ref().map_or(0, |it| it.parts.len())));
+    let needs = inspect(guard, index, &keys, &counts, group).await;
     let Some(needs) = outcome.check(needs) else { return outcome };
 
     let mut plans = Vec::new();
@@ -115,18 +118,54 @@ pub(super) async fn store(
     }
     let stored = keys.iter().zip(existing).filter_map(|(head, it)| Some(Known { head: head.clone(), manifest: it? }));
     uses.stored(&keys, stored.collect());
-    if !unused.is_empty() {
-        let unused: Vec<Key> = unused.into_iter().flat_map(Manifest::part_keys).collect();
-        // Eviction removes the parts that this fails to delete.
-        drop(guard.run(Route::Store, 0, Box::pin(namespace.delete_many(&unused))).await);
-    }
+    delete_parts(guard, namespace, unused).await;
     outcome
+}
+
+/// Stops at the first failure. Eviction removes the parts that remain.
+async fn delete_parts(guard: &Guard, namespace: &Namespace, unused: Vec<Manifest>) {
+    let parts: Vec<Key> = unused.into_iter().flat_map(Manifest::part_keys).collect();
+    for piece in parts.chunks(PIECE_BLOCKS) {
+        // A delete takes no room, because it opens no breaker and would hold up other stores during an outage.
+        let deleted = guard.run(Route::Store, &guard.inspections, 0, Box::pin(namespace.delete_many(piece))).await;
+        if !deleted.is_ok_and(|results| results.iter().all(Result::is_ok)) {
+            return;
+        }
+    }
+}
+
+/// Inspects the blocks of `keys` piece by piece. `counts` has the number of values of each.
+async fn inspect(
+    guard: &Guard,
+    index: &Index,
+    keys: &[Key],
+    counts: &[usize],
+    group: Option<Group>,
+) -> Result<Vec<Need>, BlockError> {
+    let mut needs = Vec::with_capacity(keys.len());
+    let mut later: usize = counts.iter().sum();
+    while needs.len() < keys.len() {
+        let first = needs.len();
+        let end = first + piece_length(counts[first..].iter().copied());
+        let values: usize = counts[first..end].iter().sum();
+        later -= values;
+
+        let step = Box::pin(inspect_piece(guard, index, &keys[first..end], later, group));
+        needs.extend(guard.run(Route::Store, &guard.inspections, values, step).await??);
+    }
+    Ok(needs)
 }
 
 /// Finds the blocks that need to be written, and counts the others as used. A block is unusable if it has lost a part or
 /// needs a silent node, or if its group was cleared.
-async fn inspect(guard: &Guard, index: &Index, keys: &[Key], group: Option<Group>) -> Result<Vec<Need>, BlockError> {
-    let values = index.find(keys, Access::Inspect).await.map_err(|error| guard.report(keys, error))?.values;
+async fn inspect_piece(
+    guard: &Guard,
+    index: &Index,
+    keys: &[Key],
+    later: usize,
+    group: Option<Group>,
+) -> Result<Vec<Need>, BlockError> {
+    let values = index.find(keys, later, Access::Inspect).await.map_err(|error| guard.report(keys, error))?.values;
     let heads = heads::read(&index.namespace, keys, values, |it| guard.is_reachable(it)).await;
     let mut needs = Vec::with_capacity(keys.len());
     let mut found = Vec::new();
@@ -149,7 +188,7 @@ async fn inspect(guard: &Guard, index: &Index, keys: &[Key], group: Option<Group
     }
     let accepted = accepts(&index.namespace, group, &manifests).await.map_err(|error| guard.report(keys, error))?;
     let parts: Vec<Key> = manifests.iter().copied().flatten().flat_map(Manifest::part_keys).collect();
-    let parts = index.find(&parts, Access::Inspect).await.map_err(|error| guard.report(keys, error))?.values;
+    let parts = index.find(&parts, later, Access::Inspect).await.map_err(|error| guard.report(keys, error))?.values;
     let mut parts = parts.iter();
     let is_missing = |part: &&Resolved| !matches!(part, Ok(Some(it)) if guard.is_reachable(it));
     for (((at, version), manifest), is_accepted) in found.into_iter().zip(manifests).zip(accepted) {
@@ -175,36 +214,47 @@ async fn write(
 ) -> Vec<Written> {
     let count = values.len();
     let mut written = Vec::new();
-    let put = |slice| async { (Instant::now(), namespace.put_versions(slice).await) };
+    let put = |slice| write_slice(guard, namespace, slice);
     let slices = slices(values, |(item, _)| item.bytes.len());
     let mut lengths = Vec::from_iter(slices.iter().map(|slice| slice.parts.len())).into_iter();
-    let record = |result: Result<(Instant, Vec<Result<Version, PutError>>), BlockError>| {
+    let record = |result: Result<(Vec<Written>, Option<BlockError>), BlockError>| {
         let length = lengths.next().expect("each slice has one result");
-        let Some((began, results)) = outcome.check(result) else {
-            written.resize(written.len() + length, Written::No);
-            return false;
-        };
-        let first = written.len();
-        let partly = results.iter().any(Result::is_ok);
-        for result in results {
-            written.push(match result {
-                Ok(_) => Written::Yes,
-                Err(
-                    PutError::Exists { .. }
-                    | PutError::StaleVersion { .. }
-                    | PutError::CompareFailed { current: Some(_) },
-                ) => Written::Preceded,
-                Err(error) => {
-                    let state =
-                        if matches!(error, PutError::Indeterminate { .. }) { Written::Maybe } else { Written::No };
-                    outcome.fail(guard.report_put(began, partly, error));
-                    state
-                }
-            });
-        }
-        !written[first..].iter().any(|it| matches!(it, Written::No | Written::Maybe))
+        let (results, failure) = result.unwrap_or_else(|error| (vec![Written::No; length], Some(error)));
+        written.extend(results);
+        let Some(failure) = failure else { return true };
+        outcome.fail(failure);
+        false
     };
     guard.run_slices(Route::Store, slices, put, record).await;
     written.resize(count, Written::No);
     written
+}
+
+/// Returns one result per value, and the first error.
+async fn write_slice(
+    guard: &Guard,
+    namespace: &Namespace,
+    values: Vec<(PutItem, Version)>,
+) -> Transferred<(Vec<Written>, Option<BlockError>)> {
+    let began = Instant::now();
+    let results = namespace.put_versions(values).await;
+    let partly = results.iter().any(Result::is_ok);
+
+    let mut written = Vec::with_capacity(results.len());
+    let mut failure = None;
+    for result in results {
+        written.push(match result {
+            Ok(_) => Written::Yes,
+            Err(
+                PutError::Exists { .. } | PutError::StaleVersion { .. } | PutError::CompareFailed { current: Some(_) },
+            ) => Written::Preceded,
+            Err(error) => {
+                let state = if matches!(error, PutError::Indeterminate { .. }) { Written::Maybe } else { Written::No };
+                let reported = guard.report_put(began, partly, error);
+                failure.get_or_insert(reported);
+                state
+            }
+        });
+    }
+    Transferred { is_complete: failure.is_none(), result: (written, failure) }
 }

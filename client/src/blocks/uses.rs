@@ -8,6 +8,8 @@ use super::{
     guard::{Guard, Route},
     heads::{self, Head},
     index::{Access, Index},
+    pieces::{Distinct, PIECE_BLOCKS, PIECE_VALUES},
+    window::Window,
 };
 use crate::Key;
 use parking_lot::Mutex;
@@ -82,11 +84,14 @@ pub(super) struct Uses {
     index: Arc<Index>,
     prompts: Mutex<Prompts>,
     room: Arc<Semaphore>,
+    /// Touches have their own window, so that they delay no job.
+    window: Window,
 }
 
 impl Uses {
     pub(super) fn new(guard: Arc<Guard>, index: Arc<Index>) -> Self {
-        Self { guard, index, prompts: Mutex::default(), room: Arc::new(Semaphore::new(TOUCHES_MAX)) }
+        let window = Window::fixed("touches", PIECE_VALUES, guard.budget);
+        Self { guard, index, window, prompts: Mutex::default(), room: Arc::new(Semaphore::new(TOUCHES_MAX)) }
     }
 
     /// Records a lookup of `heads`, whose leading hits are `known`.
@@ -95,46 +100,67 @@ impl Uses {
     }
 
     /// Records a store of `heads`, of which the `stored` ones exist now.
-    pub(super) fn stored(&self, heads: &[Key], stored: Vec<Known>) {
+    pub(super) fn stored(self: &Arc<Self>, heads: &[Key], stored: Vec<Known>) {
         let prompt = self.prompts.lock().extend(heads, stored);
         // A cluster without the call `Lookup` ignores the order of keys, so the touch would not help.
         if prompt.len() > 1 && !self.index.is_old_cluster() {
-            let index = Arc::clone(&self.index);
-            self.spawn(async move { touch_known(&index, prompt).await });
+            let uses = Arc::clone(self);
+            self.spawn(async move { uses.touch_known(prompt).await });
         }
     }
 
-    pub(super) fn touch(&self, heads: Vec<Key>) {
-        let guard = Arc::clone(&self.guard);
-        let index = Arc::clone(&self.index);
+    pub(super) fn touch(self: &Arc<Self>, heads: Vec<Key>) {
+        let uses = Arc::clone(self);
         self.spawn(async move {
-            let values = index.find(&heads, Access::Inspect).await?.values;
-            let found = heads::read(&index.namespace, &heads, values, |it| guard.is_readable(it)).await;
-            let with_parts = |(head, found)| match found {
-                Head::Block(_, manifest @ Some(_)) => Some(Known { head, manifest }),
-                _ => None,
-            };
-            touch_known(&index, heads.into_iter().zip(found).filter_map(with_parts).collect()).await
+            let with_parts = uses.touch_heads(&Distinct::of(&heads).keys).await?;
+            uses.touch_known(with_parts).await
         });
     }
 
     fn spawn(&self, touch: impl Future<Output = Result<(), BlockError>> + Send + 'static) {
         let Ok(room) = Arc::clone(&self.room).try_acquire_owned() else { return };
-        let guard = Arc::clone(&self.guard);
         self.index.namespace.shared().runtime.spawn(async move {
             sleep(TOUCH_DELAY).await;
-            if let Err(error) = guard.run(Route::Lookup, 0, touch).await.flatten() {
+            if let Err(error) = touch.await {
                 tracing::debug!(%error, "blocks not touched");
             }
             drop(room);
         });
     }
-}
 
-async fn touch_known(index: &Index, blocks: Vec<Known>) -> Result<(), BlockError> {
-    let values = |block: Known| iter::once(block.head).chain(block.manifest.into_iter().flat_map(Manifest::part_keys));
-    let keys: Vec<Key> = blocks.into_iter().flat_map(values).collect();
-    index.find(&keys, Access::Touch).await.map(drop)
+    /// Returns the blocks that also have parts to touch.
+    async fn touch_heads(&self, heads: &[Key]) -> Result<Vec<Known>, BlockError> {
+        let Self { guard, index, window, .. } = self;
+        let mut with_parts = Vec::new();
+        let mut later = heads.len();
+        for piece in heads.chunks(PIECE_BLOCKS) {
+            later -= piece.len();
+            let step = async {
+                let values = index.find(piece, later, Access::Inspect).await?.values;
+                Ok::<_, BlockError>(heads::read(&index.namespace, piece, values, |it| guard.is_readable(it)).await)
+            };
+            let found = guard.run(Route::Lookup, window, piece.len(), Box::pin(step)).await??;
+
+            for (head, found) in piece.iter().zip(found) {
+                if let Head::Block(_, manifest @ Some(_)) = found {
+                    with_parts.push(Known { head: head.clone(), manifest });
+                }
+            }
+        }
+        Ok(with_parts)
+    }
+
+    async fn touch_known(&self, blocks: Vec<Known>) -> Result<(), BlockError> {
+        let values = |it: Known| iter::once(it.head).chain(it.manifest.into_iter().flat_map(Manifest::part_keys));
+        let keys: Vec<Key> = blocks.into_iter().flat_map(values).collect();
+        let mut later = keys.len();
+        for piece in keys.chunks(PIECE_VALUES) {
+            later -= piece.len();
+            let step = self.index.find(piece, later, Access::Touch);
+            self.guard.run(Route::Lookup, &self.window, piece.len(), step).await??;
+        }
+        Ok(())
+    }
 }
 
 #[cfg(test)]
