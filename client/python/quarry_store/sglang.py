@@ -1,7 +1,7 @@
 """A storage backend for SGLang's HiCache. Each page of each host pool is one block.
 
-SGLang looks up, loads and stores on three worker threads, so each call waits for its job. It does not tell a backend
-when it abandons a hit, so the lock of a page that is never loaded ends after `lock_ttl`.
+SGLang looks up, loads and stores on three worker threads, so each call waits for its job. `sglang_scheduling` adds the
+work on the scheduler's thread: it admits hits as the host pool has room, and stores the prefixes in use again.
 
 A page here is SGLang's state for a fixed number of tokens, and is named by a hash. Every model has the KV pool, and
 some have further pools. A `PoolTransfer` lists the pages of one pool. `contained` turns an exception into a miss.
@@ -13,8 +13,10 @@ from contextlib import contextmanager
 from itertools import compress, islice
 from typing import Any, NoReturn
 
+from ._core.unused import UnusedCause
 from ._engines.faults import contained
 from ._engines.sglang_compat import HYBRID_CONTROLLER, SGLANG
+from ._engines.weights import run_name
 from .blocks import SETTINGS, BlockClient
 from .errors import ConfigurationError
 from .prometheus import export
@@ -33,7 +35,9 @@ with SGLANG.importing(f"{HYBRID_CONTROLLER}.should_backup"):
     from ._engines.sglang_hits import candidate_pages, leading, needed_pages, restorable_lengths
     from ._engines.sglang_keys import HOOKS, Keys, Scope
     from ._engines.sglang_locks import Locks, Page
+    from ._engines.sglang_pace import Pace
     from ._engines.sglang_pools import Pool, open_pool
+    from ._engines.sglang_scheduling import BACKENDS
 
 __all__ = ["QuarryStorage"]
 
@@ -61,16 +65,19 @@ class QuarryStorage(HiCacheStorage):
         with SGLANG.starting():
             settings = _settings(config.extra_config)
         self._config = config
+        self._run = run_name(settings.get("training_run"))
         self._pools: dict[str, Pool] = {}
-        self.client = BlockClient.from_config(settings, lease_hits=True)
+        self.client = BlockClient.from_config(settings, others=["training_run"], lease_hits=True)
         self._locks = Locks(self.client, float(settings["lock_ttl"]))
         export(self.client)
+        BACKENDS.add(self)
 
     def register_mem_pool_host(self, mem_pool_host: HostKVCache) -> None:
         with self._starting():
             super().register_mem_pool_host(mem_pool_host)
             self._register(_KV, mem_pool_host)
-            self._keys = Keys(self._config, mem_pool_host)
+            self.pace = Pace(self.client, self._pools[_KV].page_bytes)
+            self._keys = Keys(self._config, mem_pool_host, self._run)
             # A changed interface should fail now, and not with every request.
             self._keys.scope()
 
@@ -126,6 +133,17 @@ class QuarryStorage(HiCacheStorage):
     def close(self) -> None:
         self.client.close()
 
+    @contained()
+    def unlock_hit(self, hashes: object, transfers: object) -> None:
+        """For the admission: ends the locks of the lookup that had these arguments."""
+        self._locks.abandon(hashes, transfers)
+
+    @contained()
+    def count_unused(self, cause: UnusedCause, pages: int) -> None:
+        """For the admission: counts pages that were found in vain, as blocks of the KV pool."""
+        if pages:
+            self.client.count_unused(cause, pages * max(1, self._pools[_KV].blocks_per_page))
+
     def _copying_call(self, *arguments: object, **options: object) -> NoReturn:
         raise NotImplementedError("Quarry implements only the zero-copy interface")
 
@@ -164,6 +182,7 @@ class QuarryStorage(HiCacheStorage):
         try:
             [found] = self._find(scope, [(_KV, hashes)], locked)
             length = leading(found)
+            self.count_unused("gap", sum(found[length:]))
             hits = {PoolName.KV: length}
             restorable = list(range(1, length + 1))
 
@@ -182,7 +201,7 @@ class QuarryStorage(HiCacheStorage):
             held = {}
             for page in needed:
                 held[page] = locked.pop(page)
-            self._locks.hold(held, transfers, last)
+            self._locks.hold(hashes, held, transfers, last)
             return PoolTransferResult(length, {name: pages for name, pages in hits.items() if pages}, restorable)
         finally:
             self.client.unlock([key for keys in locked.values() for key in keys])
@@ -208,7 +227,8 @@ class QuarryStorage(HiCacheStorage):
         pages = [(str(transfer.name), page) for transfer in transfers for page in transfer.keys or ()]
         failed = pages
         try:
-            results = self._transfer(transfers, is_load=True)
+            with self.pace.loading():
+                results = self._transfer(transfers, is_load=True)
             loaded = [ok for result in results for ok in result]
             failed = [page for page, ok in zip(pages, loaded, strict=True) if not ok]
             return results
@@ -265,7 +285,7 @@ def _settings(extra_config: Mapping[str, Any]) -> Mapping[str, Any]:
         raise ConfigurationError('the Quarry backend needs "interface_v1": 1 in its extra config')
     settings = extra_config.get("quarry", {})
     # Other backends have a "host" at the top level, which a shared config may keep.
-    if not isinstance(settings, Mapping) or (SETTINGS.keys() - {"host", "zone"}) & extra_config.keys():
+    if not isinstance(settings, Mapping) or ({*SETTINGS, "training_run"} - {"host", "zone"}) & extra_config.keys():
         raise ConfigurationError('Quarry settings belong in an object under "quarry" in the extra config')
     if settings.get("lock_ttl") is None:
         return {**settings, "lock_ttl": _LOCK_TTL}

@@ -21,6 +21,8 @@ Page: TypeAlias = tuple[str, str]
 
 @dataclass
 class _Hit:
+    hashes: Sequence[str]
+    """SGLang's list of the pages that it has looked up."""
     keys: dict[Page, list[str]]
     """The blocks that are still locked."""
     last_transfers: set[int]
@@ -45,7 +47,13 @@ class Locks:
         with self._mutex:
             self._end([hit for hit in self._hits if hit.expires_at <= now])
 
-    def hold(self, keys: dict[Page, list[str]], transfers: Sequence[object], last_transfers: Iterable[object]) -> None:
+    def hold(
+        self,
+        hashes: Sequence[str],
+        keys: dict[Page, list[str]],
+        transfers: Sequence[object],
+        last_transfers: Iterable[object],
+    ) -> None:
         """Takes over the locks of a hit. It replaces an earlier hit for the same list of transfers."""
         with self._mutex:
             # SGLang repeats a lookup if its ranks agree on a shorter prefix.
@@ -53,8 +61,13 @@ class Locks:
                 self._end([hit for hit in self._hits if hit.transfers is transfers])
             if keys:
                 self._hits.append(
-                    _Hit(keys, set(map(id, last_transfers)), transfers, time.monotonic() + self._lock_ttl)
+                    _Hit(hashes, keys, set(map(id, last_transfers)), transfers, time.monotonic() + self._lock_ttl)
                 )
+
+    def abandon(self, hashes: object, transfers: object) -> None:
+        """Unlocks the rest of the hit that was looked up with one of these very lists."""
+        with self._mutex:
+            self._end([hit for hit in self._hits if hit.hashes is hashes or hit.transfers is transfers])
 
     def release(self, pages: Iterable[Page], failed: Iterable[Page], transfers: Iterable[object]) -> None:
         """Unlocks the pages of a load, and the rest of each hit that this load has completed or cut short."""

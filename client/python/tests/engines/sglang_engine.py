@@ -112,6 +112,7 @@ class Engine:
     def load_pools(self) -> Pages:
         def step() -> bool:
             self.cache.check_hicache_events()
+            self.cache.storage_prefetch_retries.pop_ready([], 0, 0)
             return self.cache.check_prefetch_progress(self.request)
 
         eventually(step)
@@ -207,6 +208,8 @@ def starter(
     # SGLang compiles its page hash with this environment's ninja.
     monkeypatch.setenv("PATH", sysconfig.get_path("scripts"), prepend=os.pathsep)
     defaults = {"cluster": str(cluster.file), "namespace": namespace.name, "budget": 30, "lock_ttl": 300}
+    # Without a run, every update would end the sharing, and hide what else does.
+    defaults["training_run"] = "tests"
     engines = []
 
     def start(

@@ -11,6 +11,8 @@ os.environ.update(HF_HUB_OFFLINE="1", HF_HUB_DISABLE_TELEMETRY="1", DO_NOT_TRACK
 
 # The Mamba cache imports the sampler, which needs this package only for custom logit processors.
 if find_spec("dill") is None:
+    # Torch would call the stand-in while it is imported.
+    importlib.import_module("torch")
     sys.modules["dill"] = module_from_spec(ModuleSpec("dill", None))
 
 # SGLang 0.5.23 imports this module to print in notebooks. Other tests must not find the stand-in.

@@ -77,11 +77,19 @@ def test_pages_after_a_gap_are_neither_reported_nor_locked(start: Start) -> None
     assert reader.load() == pages
 
 
-def test_the_locks_of_a_hit_that_sglang_ignores_expire(start: Start) -> None:
+def test_the_locks_of_a_hit_that_sglang_ignores_end_at_once(start: Start) -> None:
     start().store(slice(0, 2))
-    reader = start(settings={"lock_ttl": 1})
+    reader = start()
     assert reader.lookup() == 2
     assert reader.load() == []
+    assert reader.storage.client.locked == 0
+    assert reader.storage.client.stats().unused["declined"] == 2
+
+
+def test_the_locks_of_a_lookup_outside_a_prefetch_expire(start: Start) -> None:
+    start().store(slice(0, 2))
+    reader = start(settings={"lock_ttl": 1})
+    assert reader.storage.batch_exists(reader.keys) == 2
     eventually(lambda: reader.storage.client.locked == 0)
 
 
