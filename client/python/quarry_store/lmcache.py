@@ -1,20 +1,23 @@
 """Quarry as an L2 adapter of LMCache's multiprocess server. See docs/use/engines/lmcache.md.
 
-LMCache's controllers reset the event fds, unlock every hit and never retry a task, so the adapter needs no thread.
+LMCache's controllers reset the event fds, unlock every hit and never retry a task.
 
 L1 is LMCache's own cache in host memory, and L2 the storage behind it. LMCache submits a task, waits for the event fd
 of its kind, and then fetches the result. `contained` logs an exception instead of raising it.
 """
 
 import ctypes
+import logging
 from collections.abc import Mapping
+from functools import partial
+from itertools import compress
 from typing import Any
 
 from ._engines.faults import contained
 from ._engines.lmcache_compat import CALLS, LMCACHE, remote_memory_tags, serde_config
 from ._engines.lmcache_keys import Keys
 from ._engines.lmcache_tasks import Result, Tasks, Work
-from .blocks import BlockClient, memory_at
+from .blocks import BlockClient, Outcome, memory_at
 from .errors import ConfigurationError
 from .prometheus import export
 
@@ -25,7 +28,13 @@ with LMCACHE.importing(*CALLS):
     from lmcache.v1.distributed.l2_adapters.base import L2AdapterInterface
     from lmcache.v1.memory_management import MemoryObj
 
+    from ._engines.lmcache_admission import Admission
+    from ._engines.lmcache_repairs import Repairs
+    from ._engines.lmcache_server import Server
+
 __all__ = ["QuarryL2Adapter"]
+
+_logger = logging.getLogger("quarry_store")
 
 
 class QuarryL2Adapter(L2AdapterInterface):
@@ -45,7 +54,9 @@ class QuarryL2Adapter(L2AdapterInterface):
             raise ConfigurationError("Quarry needs LMCache's L1 in host memory; a GDS L1 is not supported")
         with LMCACHE.starting():
             super().__init__()
-            self._keys = Keys(settings.get("salt"), serde_config())
+            serde = serde_config()
+            server = Server.of_caller()
+            self._keys = Keys(settings.get("salt"), serde)
             # The lazy allocator also reserves its final size at once. LMCache closes its adapters before it frees L1.
             l1 = memory_at(l1_memory_desc.ptr, l1_memory_desc.size, l1_memory_desc)
         self._client = BlockClient.from_config(settings, others=["salt"], lease_hits=True)
@@ -54,6 +65,17 @@ class QuarryL2Adapter(L2AdapterInterface):
         self._stores = Tasks()
         self._lookups = Tasks()
         self._loads = Tasks()
+
+        self._admission: Admission | None = None
+        self._repairs: Repairs | None = None
+        if server is None:
+            _logger.warning(
+                "Quarry's adapter cannot find LMCache's storage manager, so hits do not wait for room in L1, and lost "
+                "chunks are not stored again."
+            )
+        else:
+            self._admission = Admission(server, self._client, self._lookups.signal, has_serde=serde is not None)
+            self._repairs = Repairs(server)
 
     def get_store_event_fd(self) -> int:
         return self._stores.fileno()
@@ -70,7 +92,10 @@ class QuarryL2Adapter(L2AdapterInterface):
                 # No lookup could find these chunks.
                 return None
             blocks = list(map(_padded, objects))
-            return Work(self._client.store(map(self._keys.of, keys, objects), blocks), sum(map(len, blocks)))
+            job = self._client.store(map(self._keys.of, keys, objects), blocks)
+            # A running store needs no repair.
+            self._record_store(keys, [True] * len(keys))
+            return Work(job, lambda outcome: self._record_store(keys, outcome.ok), sum(map(len, blocks)))
 
         return self._stores.submit(len(keys), prepare)
 
@@ -82,24 +107,36 @@ class QuarryL2Adapter(L2AdapterInterface):
     ) -> int:
         def prepare() -> Work:
             self._keys.record_layouts(keys, group_layout_descs)
-            return Work(self._client.lookup(map(self._keys.of, keys)))
+            return Work(self._client.lookup(map(self._keys.of, keys)), partial(self._repair, keys))
 
         return self._lookups.submit(len(keys), prepare)
 
     def query_lookup_and_lock_result(self, task_id: int) -> Bitmap | None:
-        return _bitmap(self._lookups.pop(task_id))
+        result = self._lookups.pop(task_id)
+        found = _bitmap(result)
+        if result and any(result.ok) and self._admission and not self._admission.admits(task_id, found):
+            self._lookups.put(task_id, result)
+            return None
+        return found
 
     @contained()
     def submit_unlock(self, keys: list[ObjectKey]) -> None:
         self._client.unlock(map(self._keys.of, keys))
+        if self._admission:
+            self._admission.record_unlock(keys)
 
     @contained()
     def submit_touch(self, keys: list[ObjectKey]) -> None:
         self._client.touch(map(self._keys.of, keys))
+        if self._repairs and (doubtful := self._repairs.doubtful(keys)):
+            self._check(doubtful)
 
     def submit_load_task(self, keys: list[ObjectKey], objects: list[MemoryObj]) -> int:
         def prepare() -> Work:
-            return Work(self._client.load(map(self._keys.of, keys, objects), map(_memory, objects)))
+            if self._admission:
+                self._admission.record_load()
+            job = self._client.load(map(self._keys.of, keys, objects), map(_memory, objects))
+            return Work(job, lambda outcome: self._client.count_unused("load_failed", outcome.ok.count(False)))
 
         return self._loads.submit(len(keys), prepare)
 
@@ -124,6 +161,25 @@ class QuarryL2Adapter(L2AdapterInterface):
     @contained()
     def close(self) -> None:
         self._client.close()
+
+    def _check(self, keys: list[ObjectKey]) -> None:
+        """Looks up chunks that LMCache has used without asking Quarry."""
+        names = list(map(self._keys.of, keys))
+
+        def on_end(outcome: Outcome) -> None:
+            self._client.unlock(compress(names, outcome.ok))
+            self._repair(keys, outcome)
+
+        # Only the store controller asks for results while it has no task.
+        self._stores.submit_aside(Work(self._client.lookup(names), on_end))
+
+    def _repair(self, keys: list[ObjectKey], lookup: Outcome) -> None:
+        if self._repairs:
+            self._repairs.after_lookup(keys, lookup)
+
+    def _record_store(self, keys: list[ObjectKey], stored: list[bool]) -> None:
+        if self._repairs:
+            self._repairs.record(keys, stored)
 
 
 def _store_result(result: Result) -> L2StoreResult:

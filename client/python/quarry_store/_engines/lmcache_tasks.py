@@ -11,7 +11,7 @@ from collections import OrderedDict
 from collections.abc import Callable
 from typing import NamedTuple
 
-from ..blocks import Job, Queue
+from ..blocks import Job, Outcome, Queue
 from .faults import contained
 
 # The limit is far above the number of concurrent requests: a request whose result is dropped would never end.
@@ -20,6 +20,7 @@ _RESULTS_MAX = 65536
 
 class Work(NamedTuple):
     job: Job
+    on_end: Callable[[Outcome], None]
     size_bytes: int = 0
 
 
@@ -32,8 +33,9 @@ class Result(NamedTuple):
 class _Submitted(NamedTuple):
     """The queue returns this with the outcome of a task's job."""
 
-    task_id: int
-    size_bytes: int
+    task_id: int | None
+    """None for a job that LMCache has not asked for."""
+    work: Work
 
 
 class Tasks:
@@ -52,10 +54,17 @@ class Tasks:
         """Starts a task and returns its ID. All chunks miss if `prepare` returns None or raises an exception."""
         task_id = next(self._ids)
         if not self._start(task_id, prepare):
-            with self._lock:
-                self._results[task_id] = Result([False] * chunks, 0)
-            self._signal()
+            self.put(task_id, Result([False] * chunks, 0))
+            self.signal()
         return task_id
+
+    def submit_aside(self, work: Work) -> None:
+        """Starts a job of the adapter itself. It ends when LMCache next asks for results, and is not among them."""
+        self._queue.submit(work.job, _Submitted(None, work))
+
+    def put(self, task_id: int, result: Result) -> None:
+        with self._lock:
+            self._results[task_id] = result
 
     def pop(self, task_id: int) -> Result | None:
         with self._lock:
@@ -77,14 +86,21 @@ class Tasks:
         work = prepare()
         if work is None:
             return False
-        self._queue.submit(work.job, _Submitted(task_id, work.size_bytes))
+        self._queue.submit(work.job, _Submitted(task_id, work))
         return True
 
     # A running job still uses its buffers, so it cannot be reported as a miss. The signal makes LMCache ask again.
-    @contained(lambda self: self._signal())
+    @contained(lambda self: self.signal())
     def _collect(self) -> None:
-        for (task_id, size_bytes), outcome in self._queue.drain():
-            self._results[task_id] = Result(outcome.ok, size_bytes)
+        for (task_id, work), outcome in self._queue.drain():
+            if task_id is not None:
+                self._results[task_id] = Result(outcome.ok, work.size_bytes)
+            _end(work, outcome)
 
-    def _signal(self) -> None:
+    def signal(self) -> None:
         os.eventfd_write(self.fileno(), 1)
+
+
+@contained()
+def _end(work: Work, outcome: Outcome) -> None:
+    work.on_end(outcome)

@@ -28,7 +28,7 @@ from prometheus_client import REGISTRY
 
 from quarry_store import LocalCluster, Namespace
 from quarry_store._engines.lmcache_compat import LMCACHE
-from quarry_store.blocks import BlockClient, Queue
+from quarry_store.blocks import BlockClient, BlockStats, Queue
 from quarry_store.errors import ConfigurationError
 from quarry_store.lmcache import QuarryL2Adapter
 from support import MIB, code_blocks, damage, eventually, frozen, nodes, payload, run_python
@@ -74,6 +74,9 @@ class Server:
 
     def status(self, name: str) -> Any:
         return self.adapter.report_status()[name]
+
+    def stats(self) -> BlockStats:
+        return getattr(self.adapter, "inner_adapter", self.adapter)._client.stats()
 
     def store(self, chunks: GroupedObjectKeys) -> bool:
         """Writes to L1, and returns the result that the store controller gets from the adapter."""
@@ -205,7 +208,6 @@ def test_a_long_hit_is_not_shortened(start: Start) -> None:
 
 
 def test_concurrent_requests_all_end_and_leave_no_event_fd_signalled(start: Start) -> None:
-    # The prompts differ, because LMCache drops a hit that another request brought into L1 during the lookup.
     chunks = row(160, layout(2, 1, 16, 64))
     assert start().store(chunks)
     reader = start()
@@ -219,11 +221,81 @@ def test_concurrent_requests_all_end_and_leave_no_event_fd_signalled(start: Star
     eventually(lambda: not poll.poll(0))
 
 
-def test_hits_that_are_never_loaded_are_unlocked(start: Start) -> None:
+@pytest.mark.parametrize("serde", [None, {"type": "fp8"}], ids=["plain", "serde"])
+def test_a_queue_keeps_hits_that_exceed_l1_together(start: Start, serde: dict[str, str] | None) -> None:
+    prompts = [row(4, cache_salt=str(user)) for user in range(12)]
+    writer, reader = start(serde=serde), start(serde=serde, l1_mib=2)
+    assert writer.fetch(prompts[0]) == [0]
+    assert all(map(writer.store, prompts))
+
+    # L1 holds four prompts, and the engine reads none until a hit has to wait.
+    waiting = list(map(reader.submit, prompts))
+    eventually(lambda: reader.stats().lookups.jobs > reader.stats().loads.jobs >= (2 if serde else 3))
+    while waiting:
+        ready = eventually(lambda: [it for it in waiting if reader.manager.wait_prefetch_status(it, 0)])[0]
+        waiting.remove(ready)
+        assert reader.collect(ready) == [4]
+    assert (reader.status("locked"), reader.manager.get_l1_usage()[0], reader.stats().unused) == (0, 0, {})
+
+
+def test_a_hit_evicts_idle_chunks_from_l1(start: Start) -> None:
+    assert start().store(row(8))
+    reader = start(l1_mib=2)
+    # This stays below the usage at which LMCache evicts by itself.
+    assert reader.store(row(12, model_name="llama"))
+    assert reader.fetch(row(8)) == [8]
+
+
+def test_hits_stop_waiting_for_an_engine_that_reads_nothing(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    first, second = row(10), row(10, model_name="llama")
+    assert all(map(start().store, [first, second]))
+    reader = start(l1_mib=2)
+    unread = reader.submit(first)
+    assert reader.manager.wait_prefetch_status(unread, 60)
+
+    for patience in (0.05, 3600):
+        monkeypatch.setattr("quarry_store._engines.lmcache_admission._PATIENCE", patience)
+        assert reader.fetch(second) == [0]
+    assert reader.stats().unused == {"no_room": 20}
+    assert reader.collect(unread) == reader.fetch(second) == [10]
+
+
+def test_requests_for_one_document_share_one_load(start: Start) -> None:
+    assert start().store(row(4))
+    reader = start()
+    handles = [reader.submit(row(5)) for _ in range(32)]
+    assert all(reader.manager.wait_prefetch_status(handle, 60) for handle in handles)
+    assert list(map(reader.collect, handles)) == [[4]] * 32
+    assert (reader.stats().loads.blocks, reader.status("locked"), reader.manager.get_l1_usage()[0]) == (4, 0, 0)
+
+
+@pytest.mark.parametrize("use", ["lookup"] if IS_0_5_6 else ["lookup", "touch"])
+@pytest.mark.parametrize("serde", [None, {"type": "fp8"}], ids=["plain", "serde"])
+def test_a_conversation_in_use_regains_its_lost_beginning(
+    start: Start, namespace: Namespace, monkeypatch: pytest.MonkeyPatch, use: str, serde: dict[str, str] | None
+) -> None:
+    monkeypatch.setattr("quarry_store._engines.lmcache_repairs._TRUST_SECONDS", 1e-6)
+    server, other = start(serde=serde), start(serde=serde)
+    assert server.fetch(row(3)) == [0]
+    assert server.store(row(3))
+    namespace.delete_many(list(namespace.list()))
+    assert server.store(replace(row(4), keys=row(4).keys[3:]))
+    assert other.fetch(row(4)) == [0]
+
+    if use == "lookup":
+        assert server.fetch(row(5)) == [4]
+    else:
+        server.manager.touch_cached_keys(row(4).keys)
+    eventually(lambda: other.fetch(row(4)) == [4])
+    assert server.status("locked") == 0
+
+
+def test_hits_that_are_never_loaded_are_unlocked_and_counted(start: Start) -> None:
     prompt = row(4, QWEN)
     assert start().store(replace(prompt, keys=prompt.keys[:1] + prompt.keys[2:]))
-    assert start().fetch(prompt) == [1]
-    assert start(l1_mib=2).fetch(prompt) == [0]
+    large, small = start(), start(l1_mib=2)
+    assert (large.fetch(prompt), large.stats().unused) == ([1], {"gap": 2})
+    assert (small.fetch(prompt), small.stats().unused) == ([0], {"gap": 2, "no_room": 1})
 
 
 def test_a_hit_survives_a_delete_between_lookup_and_load(start: Start, namespace: Namespace) -> None:
@@ -238,7 +310,8 @@ def test_a_hit_survives_a_delete_between_lookup_and_load(start: Start, namespace
 def test_a_damaged_chunk_ends_the_hit(own_cluster: LocalCluster, start: Start) -> None:
     assert start(own_cluster).store(row(3))
     damage(nodes(own_cluster, "data"), content(row(3).keys[1], 128))
-    assert start(own_cluster).fetch(row(3)) == [1]
+    reader = start(own_cluster)
+    assert (reader.fetch(row(3)), reader.stats().unused) == ([1], {"load_failed": 1})
 
 
 def test_a_stalled_cluster_causes_misses_until_it_resumes(own_cluster: LocalCluster, start: Start) -> None:
