@@ -58,15 +58,19 @@ class Server:
         assert status == HTTPStatus.OK, body
         return body
 
+    def flush(self) -> None:
+        """Empties SGLang's own cache. SGLang refuses that until its stores have ended."""
+        eventually(lambda: self._request("/flush_cache", {})[0] == HTTPStatus.OK, TIMEOUT)
+
     def ask(self, prompt: str) -> Answer:
-        """Generates an answer, and then empties SGLang's own cache. SGLang refuses that until its stores have ended."""
+        """Generates an answer, and then empties SGLang's own cache."""
         return self.ask_with_logprobs(prompt)[0]
 
     def ask_with_logprobs(self, prompt: str) -> tuple[Answer, list[float]]:
         """Like `ask`, and also returns the log probability of each token of the answer."""
         sampling = {"temperature": 0, "max_new_tokens": 12}
         reply = json.loads(self.post("/generate", text=prompt, sampling_params=sampling, return_logprob=True))
-        eventually(lambda: self._request("/flush_cache", {})[0] == HTTPStatus.OK, TIMEOUT)
+        self.flush()
         meta = reply["meta_info"]
         answer = Answer(reply["output_ids"], (meta.get("cached_tokens_details") or {}).get("storage", 0))
         print(f"{answer.loaded} of {meta['prompt_tokens']} tokens from Quarry: {reply['text']!r}")
@@ -84,7 +88,7 @@ class Server:
 def serve(model: Path, cluster: Path, *arguments: str, **extra_config: object) -> Iterator[Server]:
     _, _, _, *flags, text = shlex.split(code_blocks("docs/use/engines/sglang.md", "sh")[0].replace("\\\n", ""))
     config = json.loads(text) | extra_config
-    config["quarry"].update(cluster=str(cluster), budget=60)
+    config["quarry"].update(cluster=str(cluster), budget=60, training_run="tests")
     command = [sys.executable, str(HERE / "launch_on_cpu.py"), *flags, json.dumps(config), *FLAGS.split()]
     command += ["--model-path", str(model), *arguments]
     with running(command, ENVIRONMENT, READY) as log:
