@@ -48,7 +48,7 @@ struct Shared {
 }
 
 impl Shared {
-    /// Pins the engine's pool once the client is connected, outside any budget. The jobs report a failure.
+    /// Pins the engine's pool once the client is connected, outside any budget. A failure logs a warning.
     async fn pin(&self) {
         if let Ok(connection) = self.client.client() {
             self.registry.try_pin_once(&connection).await;

@@ -79,7 +79,7 @@ impl Registry {
         Ok(())
     }
 
-    /// Like [`Self::pin`], but does not repeat an attempt that has failed: the transfers then pin, and report it.
+    /// Like [`Self::pin`], but logs a failure and does not try again: the transfers then pin.
     pub(crate) async fn try_pin_once(&self, client: &Client) {
         self.register(client);
         let untried = |region: &Region| {
@@ -90,7 +90,7 @@ impl Registry {
         };
         let regions: Vec<_> = self.0.lock().iter().filter_map(untried).collect();
         for (buffers, tried) in regions {
-            tried.get_or_init(async || drop(buffers.pin().await)).await;
+            tried.get_or_init(|| pin_or_warn(&buffers)).await;
         }
     }
 
@@ -100,6 +100,17 @@ impl Registry {
         let region = regions.iter_mut().find(|region| region.contains(addresses))?;
         region.register(client);
         Some((Arc::clone(&region.pool), addresses.start - region.addresses.start))
+    }
+}
+
+async fn pin_or_warn(buffers: &Buffers) {
+    if let Err(error) = buffers.pin().await {
+        tracing::warn!(
+            pool_mib = buffers.capacity().div_ceil(1 << 20),
+            %error,
+            "the engine's pool could not be registered with the RDMA card, so loads and stores may be slow or miss: \
+             allow locked memory for the whole pool on each card (ulimit -l, LimitMEMLOCK), or make the pool smaller"
+        );
     }
 }
 
