@@ -1,10 +1,13 @@
 """The batch client of the engine adapters, and its promises."""
 
 import select
+import subprocess
+import sys
 import time
 import uuid
 from collections.abc import Iterator
 from contextlib import ExitStack
+from textwrap import dedent
 
 import pytest
 
@@ -268,6 +271,78 @@ def test_a_block_stays_locked_until_every_lookup_has_unlocked_it(blocks: BlockCl
     for locked in (1, 0, 0):
         blocks.unlock(["key"])
         assert blocks.locked == locked
+
+
+def lookup_calls(blocks: BlockClient) -> int:
+    return blocks.stats().connection.calls.get("Lookup", 0)
+
+
+def test_a_repeated_key_is_looked_up_once_and_locked_each_time(blocks: BlockClient) -> None:
+    store(blocks, {"key": 8})
+    buffers = [bytearray(8) for _ in range(3)]
+    assert blocks.load(["key", "missing", "key"], buffers).wait().ok == [True, False, True]
+    assert buffers[0] == buffers[2] == payload("key", 8)
+
+    before = lookup_calls(blocks)
+    assert blocks.lookup(["key", "missing"] * 20_000).wait() == Outcome([True, False] * 20_000, None)
+    # All keys would need ten calls. A stall may add some.
+    assert lookup_calls(blocks) - before < 5
+    blocks.unlock(["key"] * 19_999)
+    assert blocks.locked == 1
+    blocks.unlock(["key"])
+    assert blocks.locked == 0
+
+
+@pytest.mark.parametrize("lease_hits", [False, True])
+def test_blocks_keep_their_places_when_their_parts_exceed_a_piece(
+    cluster: LocalCluster, namespace: Namespace, lease_hits: bool
+) -> None:
+    data = {str(number): [bytes([number])] * 100 for number in range(120) if number % 7}
+    keys = [str(number) for number in range(120)]
+    expected = Outcome([key in data for key in keys], None)
+    with BlockClient(cluster.file, namespace.name, budget=60, lease_hits=lease_hits) as blocks:
+        assert blocks.store(data, data.values()).wait() == hits(len(data))
+        assert blocks.lookup(keys).wait() == expected
+        blocks.unlock(data)
+        assert blocks.locked == 0
+
+        buffers = {key: [bytearray(1) for _ in range(100)] for key in keys}
+        assert blocks.load(keys, buffers.values()).wait() == expected
+        assert {key: buffers[key] for key in data} == data
+
+
+def test_an_outage_ends_all_pieces_and_waiting_lookups_at_the_first_timeout(own_cluster: LocalCluster) -> None:
+    keys = [str(number) for number in range(5000)]
+    with BlockClient(own_cluster.file, budget=2) as blocks, frozen(nodes(own_cluster, "meta")):
+        outcomes = concurrently([blocks.lookup(keys) for _ in range(16)])
+    # Two pieces run at once.
+    assert sum(SKIPPED in str(outcome.error) for outcome in outcomes) >= 14
+
+
+def test_a_client_without_cpu_time_blames_itself_and_keeps_its_breaker_closed(own_cluster: LocalCluster) -> None:
+    script = """
+        import sys, time
+        from quarry_store.blocks import BlockClient, Queue
+
+        blocks, queue = BlockClient(sys.argv[1]), Queue()
+        input("connected\\n")
+        queue.submit(blocks.lookup(["key"]), None)
+        while not blocks.stats().connection.calls.get("Lookup"):
+            time.sleep(0.001)
+        print("sent", flush=True)
+        queue.wait(60)
+        print(blocks.outage, queue.drain()[0][1].error, flush=True)
+    """
+    command = [sys.executable, "-P", "-c", dedent(script), own_cluster.file]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as engine:
+        assert engine.stdout.readline() == "connected\n"
+        # The reply must not arrive before the client stops.
+        with frozen(nodes(own_cluster, "meta")):
+            print(file=engine.stdin, flush=True)
+            assert engine.stdout.readline() == "sent\n"
+            with frozen([engine.pid]):
+                time.sleep(1)
+            assert engine.stdout.readline().startswith("None this process was busy or paused")
 
 
 def test_altered_bytes_never_reach_an_engine(own_cluster: LocalCluster) -> None:
