@@ -5,7 +5,7 @@ use super::{
     invariants::{LEAKED, LOST, NEEDED, PHANTOM, RESURRECTED, UNCONFIRMED},
     scenario::{Event::*, Mutant, Mutant::*, Scenario, Write},
 };
-use crate::{check, is_long_form};
+use crate::check;
 
 const fn write(version: Version, number: u8, holders: &'static [usize]) -> Write {
     Write { content: Content { version, number }, holders }
@@ -136,10 +136,8 @@ fn a_restore_does_not_abort_an_object_that_was_published_later() {
 }
 
 #[test]
+#[ignore = "slow: tools/test --long protocol"]
 fn the_protocol_holds_within_wider_bounds() {
-    if !is_long_form() {
-        return;
-    }
     let scenarios = [
         Scenario { syncs_apart: true, events: &[Crash, PowerCut, Timeout, Delete], ..REPLACE },
         Scenario { events: &[Death, Damage, PowerCut, Repair, Repair, Timeout], ..SPARE_NODE },

@@ -222,10 +222,8 @@ fn a_delete_does_not_wait_for_the_clock_if_every_request_was_answered() {
 }
 
 #[test]
+#[ignore = "slow: tools/test --long protocol"]
 fn the_protocol_holds_within_wider_bounds() {
-    if !is_long_form() {
-        return;
-    }
     for scenario in [AZURE, S3, FOLDER] {
         let strangers = if scenario.backend == Backend::S3 { &[Blob::Foreign] } else { STRANGERS };
         verify(Scenario { lives: 3, uploads: 3, strangers, has_holds: true, has_restores: true, ..scenario }, &[]);

@@ -29,10 +29,14 @@ impl DirectWriter {
     /// `None` if the file system has no direct I/O.
     pub(super) fn new(file: Arc<File>) -> Option<Self> {
         set_direct(&file, true).ok()?;
+        Some(Self::aligned(file))
+    }
+
+    fn aligned(file: Arc<File>) -> Self {
         let buffer = vec![0; BUFFER_BYTES + BLOCK_BYTES];
         // This is the distance from the buffer's address to the next aligned one.
         let start = buffer.as_ptr().addr().wrapping_neg() % BLOCK_BYTES;
-        Some(Self { file, offset: 0, buffer, start, waiting: 0 })
+        Self { file, offset: 0, buffer, start, waiting: 0 }
     }
 
     pub(super) fn write(&mut self, mut bytes: &[u8]) -> io::Result<()> {
@@ -91,7 +95,9 @@ mod tests {
         let aligned = &memory[memory.as_ptr().addr().wrapping_neg() % BLOCK_BYTES..];
         let chunks = [&aligned[..8192], &aligned[..5000], &aligned[..4096], &aligned[1..], &[], &aligned[3..10]];
         let named = tempfile::NamedTempFile::new().unwrap();
-        let Some(mut writer) = DirectWriter::new(Arc::new(named.reopen().unwrap())) else { return };
+        let file = Arc::new(named.reopen().unwrap());
+        // On a file system without direct I/O, the same writes go through the page cache.
+        let mut writer = DirectWriter::new(Arc::clone(&file)).unwrap_or_else(|| DirectWriter::aligned(file));
         chunks.iter().for_each(|chunk| writer.write(chunk).unwrap());
         writer.finish().unwrap();
         assert!(fs::read(named.path()).unwrap() == chunks.concat());
