@@ -1,7 +1,7 @@
 //! Backward compatibility with the files, logs and snapshots of earlier builds.
 
 use quarry_client::{Client, Cluster, NamespaceChange, NamespaceError, Options, Unuploaded};
-use quarry_local::{LocalCluster, LocalSpec, Member};
+use quarry_local::{LocalCluster, LocalSpec, Member, PanicCheck};
 use quarry_tests::{
     Seed, calls,
     cluster::{SHARD, spec},
@@ -67,6 +67,7 @@ fn open(dir: &Path, spec: &LocalSpec) -> LocalCluster {
 #[tokio::test]
 async fn cluster_written_by_version_0_1_opens_with_its_state() {
     let dir = tempfile::tempdir().unwrap();
+    let _panics = PanicCheck::new(dir.path());
     let mut cluster = open(dir.path(), &spec());
     calls::register_trust(cluster.members().into_iter().map(|member| cluster.address(member)), cluster.trust());
     // Start only the meta node, because restarting the data nodes drops the recorded copies.

@@ -2,7 +2,7 @@
 
 use quarry_admin::scrape::get;
 use quarry_client::Namespace;
-use quarry_local::built_binary;
+use quarry_local::{PanicCheck, built_binary};
 use quarry_proto::v1;
 use quarry_tests::{
     Member, Signal, TestCluster, calls,
@@ -19,6 +19,7 @@ const FIRST: Member = Member::Data(101);
 /// A process that runs on a copy of the folder of [`FIRST`], on another port.
 struct Duplicate {
     process: Child,
+    _panics: PanicCheck,
     folder: TempDir,
     address: String,
 }
@@ -46,7 +47,7 @@ impl Duplicate {
         })
         .await;
         calls::register_trust([&address], cluster.trust());
-        Self { process, folder, address }
+        Self { process, _panics: PanicCheck::new(folder.path()), folder, address }
     }
 
     fn log(&self) -> String {

@@ -13,7 +13,7 @@ use crate::{
     wait::{TIMEOUT, patiently, soon},
 };
 use quarry_client::{Client, Cluster, Namespace, NamespaceSpec, Options};
-use quarry_local::{LocalCluster, LocalSpec, Member, built_binary};
+use quarry_local::{LocalCluster, LocalSpec, Member, PanicCheck, built_binary};
 use quarry_proto::v1;
 use std::{
     collections::BTreeMap,
@@ -35,7 +35,8 @@ pub const DIRECTORY: u32 = 0;
 
 /// A running cluster in a temporary folder.
 pub struct TestCluster {
-    /// Declared first, so that the processes exit before their folder is removed.
+    _panics: PanicCheck,
+    /// Declared before `folder`, so that the processes exit before it is removed.
     local: LocalCluster,
     folder: Option<TempDir>,
     _permit: SemaphorePermit<'static>,
@@ -107,7 +108,7 @@ impl TestCluster {
         prepare(&local);
         calls::register_trust(local.members().into_iter().map(|member| local.address(member)), local.trust());
         // Constructed before the start, so that `Drop` prints the logs if the start fails.
-        let mut cluster = Self { local, folder: Some(folder), _permit: permit };
+        let mut cluster = Self { _panics: PanicCheck::new(local.dir()), local, folder: Some(folder), _permit: permit };
         if let Err(error) = cluster.local.start(TIMEOUT).await {
             panic!("{error}");
         }
@@ -215,14 +216,6 @@ impl TestCluster {
         String::from_utf8_lossy(&std::fs::read(self.local.log_file(member)).unwrap_or_default()).into_owned()
     }
 
-    fn assert_no_panic(&self) {
-        for member in self.local.members() {
-            let log = self.log(member);
-            let panic: Vec<_> = log.lines().skip_while(|line| !line.contains("panicked at")).take(LOG_LINES).collect();
-            assert!(panic.is_empty(), "{member} has panicked:\n{}", panic.join("\n"));
-        }
-    }
-
     fn print_logs(&self) {
         for member in self.local.members() {
             let text = self.log(member);
@@ -275,8 +268,6 @@ impl Drop for TestCluster {
         }
         if std::thread::panicking() {
             self.print_logs();
-        } else {
-            self.assert_no_panic();
         }
     }
 }

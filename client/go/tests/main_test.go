@@ -2,15 +2,18 @@
 package tests
 
 import (
+	"bytes"
 	"context"
 	"encoding/json"
 	"errors"
 	"flag"
 	"fmt"
+	"io"
 	"log"
 	"math/rand"
 	"os"
 	"os/exec"
+	"path/filepath"
 	"reflect"
 	"sync/atomic"
 	"testing"
@@ -48,7 +51,8 @@ func up(binary string) (stop func()) {
 		log.Fatal(err)
 	}
 	command := exec.Command(binary, "up", "--gateway", "--stop-on-eof", "--dir", dir, "--region", *region, "-o", "json")
-	command.Stderr = os.Stderr
+	var output bytes.Buffer
+	command.Stderr = io.MultiWriter(os.Stderr, &output)
 	stdin, _ := command.StdinPipe()
 	stdout, _ := command.StdoutPipe()
 	if err := command.Start(); err != nil {
@@ -60,7 +64,18 @@ func up(binary string) (stop func()) {
 	return func() {
 		stdin.Close()
 		command.Wait()
+		failOnPanic("the gateway", output.Bytes())
+		for _, path := range must(filepath.Glob(filepath.Join(dir, "*", "log"))) {
+			failOnPanic(path, must(os.ReadFile(path)))
+		}
 		os.RemoveAll(dir)
+	}
+}
+
+// failOnPanic ends the tests if a process has panicked, which retries would hide.
+func failOnPanic(name string, output []byte) {
+	if _, rest, found := bytes.Cut(output, []byte("panicked at")); found {
+		log.Fatalf("%s: panicked at%.4000s", name, rest)
 	}
 }
 

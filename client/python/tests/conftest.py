@@ -49,6 +49,22 @@ def pytest_runtest_makereport(item: pytest.Function) -> Generator[None, pytest.T
     return report
 
 
+@pytest.fixture(autouse=True, scope="session")
+def _check_every_cluster() -> Iterator[None]:
+    """Looks for panics at the end of every cluster's `with` block, also if a test has started it by itself."""
+    leave = LocalCluster.__exit__
+
+    def check_and_leave(cluster: LocalCluster, *exception: object) -> None:
+        try:
+            _fail_on_panic(cluster)
+        finally:
+            leave(cluster, *exception)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(LocalCluster, "__exit__", check_and_leave)
+        yield
+
+
 @pytest.fixture(autouse=True)
 def _clean_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("QUARRY_CLUSTER", "QUARRY_CREDENTIALS", "QUARRY_HOST", "QUARRY_ZONE"):
@@ -60,7 +76,6 @@ def cluster() -> Iterator[LocalCluster]:
     """A cluster that tests share and must not disturb."""
     with quarry_store.up(memory="2GiB", gateway=True) as cluster:
         yield cluster
-        _fail_on_panic(cluster)
         _fail_on_exit(cluster)
 
 
@@ -72,7 +87,6 @@ def own_cluster() -> Iterator[LocalCluster]:
             client.create_namespace("kv")
             client.create_namespace("single", copies=1)
         yield cluster
-        _fail_on_panic(cluster)
 
 
 @pytest.fixture

@@ -29,6 +29,7 @@ mod environment;
 mod error;
 mod layout;
 mod lifecycle;
+mod panics;
 mod ports;
 mod process;
 mod readiness;
@@ -37,6 +38,7 @@ mod spec;
 
 pub use binary::built_binary;
 pub use error::LocalError;
+pub use panics::PanicCheck;
 pub use quarry_tools_common::member::Member;
 use rustix::process::Pid;
 pub use rustix::process::Signal;

@@ -4,7 +4,7 @@
 
 use crate::{DEADLINE, eventually};
 use quarry_client::{Client, Cluster, Key, NamespaceSpec, Options, PutItem};
-use quarry_local::{LocalCluster, LocalSpec};
+use quarry_local::{LocalCluster, LocalSpec, PanicCheck};
 use serde_json::{Value, json};
 use std::{
     fs::{self, File},
@@ -169,6 +169,7 @@ async fn load(cluster: Cluster, worker: usize) {
 #[ignore = "needs chromium"]
 async fn a_browser_renders_the_cluster_and_escapes_node_data() {
     let dir = tempfile::tempdir().unwrap();
+    let _panics = PanicCheck::new(dir.path());
     let mut browser = Browser::start(dir.path());
     let screenshot = std::env::var_os("QUARRY_SCREENSHOT");
     let spec =

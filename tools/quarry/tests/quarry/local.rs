@@ -3,7 +3,7 @@
 use crate::{DEADLINE, runs};
 use quarry_admin as admin;
 use quarry_admin::{BootstrapPlan, CallError, DIRECTORY, FIRST_SHARD, Health, State, status_all};
-use quarry_local::{LocalCluster, LocalError, LocalSpec, Member, Signal};
+use quarry_local::{LocalCluster, LocalError, LocalSpec, Member, PanicCheck, Signal};
 use quarry_proto::{protocol::Announce, refusal::Refusal, v1};
 use quarry_trust::Expect;
 use std::time::Duration;
@@ -35,6 +35,7 @@ async fn wait_healthy(cluster: &LocalCluster) {
 #[tokio::test]
 async fn members_can_be_killed_paused_and_restarted_and_exit_on_drop() {
     let dir = tempfile::tempdir().unwrap();
+    let _panics = PanicCheck::new(dir.path());
     let mut cluster = LocalCluster::create(&dir.path().join("cluster"), spec()).unwrap();
     cluster.start(DEADLINE).await.unwrap();
     wait_healthy(&cluster).await;
@@ -62,6 +63,7 @@ async fn members_can_be_killed_paused_and_restarted_and_exit_on_drop() {
 #[tokio::test]
 async fn a_startup_failure_quotes_the_log() {
     let dir = tempfile::tempdir().unwrap();
+    let _panics = PanicCheck::new(dir.path());
     let spec = LocalSpec { environment: vec![("QUARRY_RAFT__HARTBEAT_MS".to_owned(), "1".to_owned())], ..spec() };
     let mut cluster = LocalCluster::create(&dir.path().join("cluster"), spec).unwrap();
     let error = cluster.start(DEADLINE).await.unwrap_err();
@@ -95,6 +97,7 @@ async fn led_by_another(cluster: &LocalCluster, not: Member) -> Member {
 #[tokio::test]
 async fn bootstrap_and_reopen_work_with_any_leader() {
     let dir = tempfile::tempdir().unwrap();
+    let _panics = PanicCheck::new(dir.path());
     let folder = dir.path().join("cluster");
     let mut cluster = LocalCluster::create(&folder, LocalSpec { data_nodes: 1, ..spec() }).unwrap();
     cluster.start(DEADLINE).await.unwrap();

@@ -27,6 +27,7 @@ mod page;
 mod service;
 mod values;
 
+use quarry_local::PanicCheck;
 use std::{
     fs, io,
     path::{Path, PathBuf},
@@ -66,6 +67,7 @@ struct Up {
     child: Child,
     dir: PathBuf,
     ready: PathBuf,
+    _panics: PanicCheck,
 }
 
 impl Up {
@@ -79,13 +81,14 @@ impl Up {
     }
 
     fn with_options(dir: &Path, options: &[&str]) -> Self {
+        let panics = PanicCheck::new(dir);
         let (ready, log, dir) = (dir.join("ready"), dir.join("up.log"), dir.join("cluster"));
         let log = fs::File::options().create(true).append(true).open(log).unwrap();
         let mut command = quarry();
         command.args(["up", "--metas", "1", "--data-nodes", "1"]).args(options);
         command.arg("--dir").arg(&dir).arg("--ready-file").arg(&ready);
         let child = command.stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap();
-        Self { child, dir, ready }
+        Self { child, dir, ready, _panics: panics }
     }
 
     /// Waits until the cluster is ready and returns the path of its cluster file.

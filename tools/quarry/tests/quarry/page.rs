@@ -3,7 +3,7 @@
 use crate::DEADLINE;
 use quarry_admin::scrape::{Scrape, get};
 use quarry_client::{Client, Cluster, NamespaceSpec, Options};
-use quarry_local::{LocalCluster, LocalSpec, Member, Signal};
+use quarry_local::{LocalCluster, LocalSpec, Member, PanicCheck, Signal};
 use serde_json::Value;
 use std::{collections::BTreeMap, time::Duration};
 use tokio::{
@@ -110,6 +110,7 @@ async fn differences(page: &Value, metas: &BTreeMap<Member, String>) -> Vec<Stri
 #[tokio::test]
 async fn the_page_matches_the_metrics_and_works_without_a_leader() {
     let dir = tempfile::tempdir().unwrap();
+    let _panics = PanicCheck::new(dir.path());
     let spec = LocalSpec { region_bytes: vec![16 << 20], ..LocalSpec::new(env!("CARGO_BIN_EXE_quarry").into()) };
     let mut cluster = LocalCluster::create(&dir.path().join("cluster"), spec).unwrap();
     cluster.start(DEADLINE).await.unwrap();

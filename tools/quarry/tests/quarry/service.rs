@@ -4,9 +4,10 @@ use crate::{DEADLINE, eventually, quarry};
 use quarry_admin as admin;
 use quarry_admin::{BootstrapPlan, scrape::get};
 use quarry_daemon::local::PARENT_VARIABLE;
-use quarry_local::{LocalCluster, LocalSpec, Member};
+use quarry_local::{LocalCluster, LocalSpec, Member, PanicCheck};
 use std::{
     cell::RefCell,
+    fs::File,
     io,
     os::unix::net::UnixDatagram,
     path::{Path, PathBuf},
@@ -64,7 +65,8 @@ impl Service {
         command.arg("--config").arg(cluster.member_dir(member).join("config.toml"));
         command.env(PARENT_VARIABLE, std::process::id().to_string());
         command.env("NOTIFY_SOCKET", &manager.path).env("WATCHDOG_USEC", "400000").env_remove("WATCHDOG_PID");
-        Self(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap())
+        let log = File::options().create(true).append(true).open(cluster.log_file(member)).unwrap();
+        Self(command.stdout(Stdio::null()).stderr(log).spawn().unwrap())
     }
 
     async fn stop_cleanly(&mut self) {
@@ -85,6 +87,7 @@ impl Drop for Service {
 #[tokio::test]
 async fn daemons_notify_readiness_and_shutdown() {
     let dir = tempfile::tempdir().unwrap();
+    let _panics = PanicCheck::new(dir.path());
     let spec = LocalSpec {
         metas: 1,
         data_nodes: 1,
