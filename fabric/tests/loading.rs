@@ -26,7 +26,21 @@ fn handles_termination() -> usize {
     found.sa_sigaction
 }
 
+/// Answers `--list` and `--ignored` as the standard harness does, which nextest relies on.
+#[expect(clippy::print_stdout, reason = "test runners read the list")]
 fn main() {
+    let has_flag = |flag: &str| env::args().any(|it| it == flag);
+    if has_flag("--ignored") {
+        return;
+    }
+    if has_flag("--list") {
+        println!("libfabric_loads_lazily_and_keeps_the_signal_handlers: test");
+    } else {
+        libfabric_loads_lazily_and_keeps_the_signal_handlers();
+    }
+}
+
+fn libfabric_loads_lazily_and_keeps_the_signal_handlers() {
     assert!(!is_loaded(), "libfabric is linked, so every program waits for it");
     let ours = handler as extern "C" fn(libc::c_int) as usize;
     // SAFETY: the handler does nothing.

@@ -20,6 +20,7 @@
 //! | `partitions` | the scenario with five meta nodes and arbitrary cut links |
 //! | `objects` | the scenarios with objects and their origin |
 //! | `tier` | the scenarios with a disk tier on data nodes |
+#![cfg(feature = "sim")]
 // A simulated client awaits the meta node's and openraft's futures directly, which nest deeply.
 #![recursion_limit = "256"]
 

@@ -26,7 +26,7 @@ pub(crate) enum SimError {
 pub(crate) fn run(root: &Path, args: &SimArgs) -> Result<String, SimError> {
     let status = Command::new(env!("CARGO"))
         .current_dir(root)
-        .args(["run", "--release", "--quiet", "--locked", "--package", "quarry-sim", "--"])
+        .args(["run", "--release", "--quiet", "--locked", "--package", "quarry-sim", "--features", "sim", "--"])
         .args(&args.arguments)
         .status()?;
     if status.success() { Ok("every invariant held".to_owned()) } else { Err(SimError::Failed(status)) }
