@@ -1,6 +1,6 @@
 //! The steps to state versions 7 to 11.
 //!
-//! The ignored tests run a release of one of the versions 6 to 10 beside this build. The variables in `Build::binary` name
+//! The ignored tests run a release of one of the versions 6 to 11 beside this build. The variables in `Build::binary` name
 //! the folders of their `quarry` and `raft-admin`; `cargo xtask upgrade` builds them and runs these tests.
 
 use crate::{
@@ -42,6 +42,8 @@ enum Build {
     Cold,
     /// State version 10.
     Tier,
+    /// State version 11: release 0.3.0.
+    V11,
     New,
 }
 
@@ -54,6 +56,7 @@ impl Build {
             Self::Objects => in_folder("QUARRY_OBJECTS_BINARIES"),
             Self::Cold => in_folder("QUARRY_COLD_BINARIES"),
             Self::Tier => in_folder("QUARRY_TIER_BINARIES"),
+            Self::V11 => in_folder("QUARRY_V11_BINARIES"),
             Self::New => built_binary().unwrap().with_file_name(name),
         }
     }
@@ -561,4 +564,42 @@ async fn an_engine_that_leases_its_hits_keeps_them_while_meta_nodes_of_version_1
             assert_hits(&connect().await).await;
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the old release: cargo xtask upgrade"]
+async fn a_cluster_of_version_11_keeps_values_and_objects_through_a_rollback_and_its_upgrade() {
+    let (installation, mut cluster) = Installation::start(Build::V11, 3).await;
+    let (client, values) = durable(&cluster, 2).await;
+    let objects = client.create_objects(ObjectsSpec::new("saved")).await.unwrap();
+    objects.put("before", "old").await.unwrap();
+    put_all(&values, 0..60, BYTES).await;
+
+    let first = Member::Meta(1);
+    for (round, build) in (1..).zip([Build::New, Build::V11, Build::New]) {
+        for member in [first, FIRST] {
+            installation.restart(&mut cluster, member, build).await;
+        }
+        cluster.wait_recovered(TIMEOUT).await.unwrap();
+        transfer_all(&cluster, first).await;
+        // Enough entries for a snapshot, which the next build reads.
+        for number in round * 60..(round + 1) * 60 {
+            put_all(&values, number..number + 1, BYTES).await;
+        }
+        let hashes = cluster.raft_admin(&["hash"]).await.expect_success();
+        assert!(hashes["groups"].as_array().unwrap().iter().all(|it| it["verdict"] == "same"), "{hashes}");
+    }
+
+    for member in [Member::Meta(2), Member::Meta(3), SECOND, THIRD] {
+        installation.restart(&mut cluster, member, Build::New).await;
+    }
+    cluster.wait_recovered(TIMEOUT).await.unwrap();
+    assert_eq!(cluster.raft_admin(&["finish-upgrade"]).await.expect_success()["state_version"], 11);
+
+    assert_values(&values, 0..240, BYTES).await;
+    objects.put("after", "new").await.unwrap();
+    for (key, text) in [("before", "old"), ("after", "new")] {
+        assert_eq!(Build::V11.run(&cluster, "quarry", &["get", "--namespace", "saved", key]).await.stdout, text);
+    }
+    cluster.assert_converged().await;
 }

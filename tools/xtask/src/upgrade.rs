@@ -12,16 +12,15 @@ use std::{
     process::Command,
 };
 
-/// A release that reads only state version 6.
-const RELEASE: &str = "f06f9ad";
-/// A release that reads versions 6 and 7.
-const DURABLE_RELEASE: &str = "c8f53eb";
-/// A release that reads versions 6 to 8.
-const OBJECTS_RELEASE: &str = "5d360e5";
-/// A release that reads versions 6 to 9.
-const COLD_RELEASE: &str = "798b3f3d";
-/// A release that reads versions 6 to 10.
-const TIER_RELEASE: &str = "539f8d53";
+/// The commits of docs/reference/releases.md, each with the variable that gives the tests the folder of its programs.
+const RELEASES: [(&str, &str); 6] = [
+    ("f06f9ad", "QUARRY_OLD_BINARIES"),
+    ("c8f53eb", "QUARRY_DURABLE_BINARIES"),
+    ("5d360e5", "QUARRY_OBJECTS_BINARIES"),
+    ("798b3f3d", "QUARRY_COLD_BINARIES"),
+    ("539f8d53", "QUARRY_TIER_BINARIES"),
+    ("15063a48", "QUARRY_V11_BINARIES"),
+];
 /// The programs of a release that the tests start. Each is also the name of its package.
 const PROGRAMS: [&str; 2] = ["quarry", "raft-admin"];
 
@@ -35,16 +34,14 @@ pub(crate) enum UpgradeError {
 }
 
 pub(crate) fn run(root: &Path, args: &BuildArgs) -> Result<String, UpgradeError> {
-    let binaries = [
-        ("QUARRY_OLD_BINARIES", build_release(root, RELEASE)?),
-        ("QUARRY_DURABLE_BINARIES", build_release(root, DURABLE_RELEASE)?),
-        ("QUARRY_OBJECTS_BINARIES", build_release(root, OBJECTS_RELEASE)?),
-        ("QUARRY_COLD_BINARIES", build_release(root, COLD_RELEASE)?),
-        ("QUARRY_TIER_BINARIES", build_release(root, TIER_RELEASE)?),
-    ];
+    let mut binaries = Vec::new();
+    for (commit, variable) in RELEASES {
+        binaries.push((variable, build_release(root, commit)?));
+    }
+
     suites::build(root, args)?;
     execute("the upgrade tests", suites::command(root, "durable").args(["--ignored", "upgrade::"]).envs(binaries))?;
-    let releases = format!("{RELEASE}, {DURABLE_RELEASE}, {OBJECTS_RELEASE}, {COLD_RELEASE} and {TIER_RELEASE}");
+    let releases = RELEASES.map(|(commit, _)| commit).join(", ");
     Ok(format!("clusters of the releases {releases} upgrade to this build"))
 }
 
