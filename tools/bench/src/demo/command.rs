@@ -56,7 +56,7 @@ async fn execute(
     };
     match format {
         Format::Json => line(serde_json::to_string(&figures).map_err(Failure::error)?)?,
-        Format::Text => line(figures.to_text())?,
+        Format::Text => line(figures.to_text(cfg!(debug_assertions)))?,
     }
     let mut problems = figures.problems();
     if args.keep {

@@ -153,8 +153,8 @@ impl Figures {
         problems
     }
 
-    /// Formats the results as a text table.
-    pub(crate) fn to_text(&self) -> String {
+    /// Formats the results as a text table. It omits the rates of a debug build, which would mislead.
+    pub(crate) fn to_text(&self, is_debug_build: bool) -> String {
         let mut output = table(&["figure", "value", "what is counted"]);
         let percent = |share: f64| format!("{:.3} %", share * 100.0);
         let mut row = |name: &str, value: String, what: &str| {
@@ -167,10 +167,14 @@ impl Figures {
             self.block_bytes
         );
         row("payload of a round", bytes, "each block with two copies");
-        row("put", format!("{:.2} GiB/s", self.put_gib_s), "payload, by put_many, acknowledged with both copies");
-        row("get", format!("{:.2} GiB/s", self.get_gib_s), "payload, by get_many, in another process");
-        let degraded = format!("{:.2} GiB/s", self.get_gib_s_without_a_data_node);
-        row("get without a data node", degraded, "both rounds, from the other copies");
+        if is_debug_build {
+            row("rates", "not shown".to_owned(), "this is a debug build; tools/demo --release measures them");
+        } else {
+            row("put", format!("{:.2} GiB/s", self.put_gib_s), "payload, by put_many, acknowledged with both copies");
+            row("get", format!("{:.2} GiB/s", self.get_gib_s), "payload, by get_many, in another process");
+            let degraded = format!("{:.2} GiB/s", self.get_gib_s_without_a_data_node);
+            row("get without a data node", degraded, "both rounds, from the other copies");
+        }
         let calls = format!("{:.4}", self.control_round_trips_per_block);
         row("control round trips per block", calls, "calls of the writer, from connecting to closing");
         let calls = format!("{:.4}", self.control_round_trips_per_block_read);
@@ -267,6 +271,14 @@ mod tests {
             Figures { block_bytes, grpc_bytes_per_payload_byte: 0.5, ..Figures::of(&measured()) }.problems().len()
         };
         assert_eq!((problems(ENFORCED_BLOCK_BYTES - 1), problems(ENFORCED_BLOCK_BYTES)), (0, 1));
+    }
+
+    #[test]
+    fn only_a_release_build_shows_rates() {
+        let figures = Figures::of(&measured());
+        let (debug, release) = (figures.to_text(true), figures.to_text(false));
+        assert!(release.contains("2.00 GiB/s"), "{release}");
+        assert!(!debug.contains("GiB/s") && debug.contains("--release") && debug.contains("700 ms"), "{debug}");
     }
 
     #[test]
