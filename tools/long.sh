@@ -33,6 +33,7 @@ run_long() {
         origins) step origins tools/suites run origins --ignored ;;
         protocol)
             step models env QUARRY_ABUSE_TIMES=2 cargo test --locked --package quarry-models -- --include-ignored
+            step mutants tools/suites run seeds --ignored
             for scenario in cache grey partitions durable journals objects overwrites uploads eviction rollback tier rings; do
                 step "sim-$scenario" cargo xtask sim --scenario "$scenario" --seeds 1000
             done

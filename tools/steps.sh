@@ -8,13 +8,23 @@ mkdir -p "$logs"
 
 minutes() { printf '%d:%02d' $(($1 / 60)) $(($1 % 60)); }
 
+# show_progress NAME PID: prints the last line of a step's output every 30 s, until its process has ended.
+show_progress() {
+    local seconds=0
+    while sleep 1 && kill -0 "$2" 2>/dev/null; do
+        ((++seconds % 30)) || printf '%-6s %-16s %.90s\n' ... "$1" "$(tail -n 1 "$logs/$1.log" | sed 's/^ *//')"
+    done
+}
+
 # step NAME COMMAND...: keeps the output in $logs/NAME.log. A failure is recorded, and does not end the script.
 step() {
     local name=$1 began=$SECONDS result=ok TIMEFORMAT='%0U + %0S' log=$logs/$1.log
     # Bash makes background jobs ignore SIGINT, which some tests send. The subshell keeps other steps out of the CPU time.
     (time env --default-signal=INT,QUIT "${@:2}" >"$log" 2>&1 </dev/null) 2>"$log.time" &
+    local pid=$!
+    if [ -n "${progress:-}" ]; then show_progress "$name" $pid & fi
     # `wait` lets the trap below run at once.
-    if ! wait $!; then
+    if ! wait $pid; then
         result=FAILED
         echo "$name" >>"$logs/failed"
     fi

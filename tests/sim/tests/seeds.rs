@@ -1,5 +1,7 @@
 //! Runs the simulation with the standard seeds, regression seeds, and seeds that detect injected bugs.
 //! Run more of them with `cargo xtask sim --seeds 1000 --from 1000`.
+//!
+//! The search for an injected bug tests the simulator and takes many seeds, so the gate has one for each class of storage.
 
 use quarry_sim::{Mutant, Report, Scenario, run, run_scenario};
 use std::{fmt::Debug, ops::Range, process::Command};
@@ -55,16 +57,19 @@ fn a_connected_majority_of_five_serves_whatever_else_is_cut() {
 }
 
 #[test]
+#[ignore = "slow: tools/test --long protocol"]
 fn a_leader_that_keeps_a_majority_from_voting_is_found() {
     assert_detected(Mutant::LoudLeader, 0..20, "A majority serves");
 }
 
 #[test]
+#[ignore = "slow: tools/test --long protocol"]
 fn a_death_without_a_majority_is_found() {
     assert_detected(Mutant::LeaderVotesForAll, 0..20, "No needless death");
 }
 
 #[test]
+#[ignore = "slow: tools/test --long protocol"]
 fn a_deaf_node_that_keeps_leading_is_found() {
     assert_detected(Mutant::DeafLeaderStays, 0..20, "no deaf meta node leads");
 }
@@ -127,6 +132,7 @@ fn a_rollback_halts_the_shard_and_erases_no_page() {
 }
 
 #[test]
+#[ignore = "slow: tools/test --long protocol"]
 fn a_data_node_that_names_no_position_is_found() {
     assert_detected(Mutant::NoPositions, MUTANT_SEEDS, "has erased");
 }
@@ -162,6 +168,7 @@ fn objects_stay_overwritten_through_every_fault_of_every_origin() {
 }
 
 #[test]
+#[ignore = "slow: tools/test --long protocol"]
 fn an_overwrite_that_ignores_earlier_requests_is_found() {
     assert_detected(Mutant::NoWaitOut, MUTANT_SEEDS, "Overwritten stays overwritten");
 }
@@ -207,6 +214,7 @@ fn the_same_seed_is_the_same_history_of_the_rings() {
 }
 
 #[test]
+#[ignore = "slow: tools/test --long protocol"]
 fn each_missing_guard_of_the_disk_tier_is_found() {
     assert_detected(Mutant::UncheckedHeader, MUTANT_SEEDS, "No wrong value");
     assert_detected(Mutant::UncheckedPayload, MUTANT_SEEDS, "No wrong value");
@@ -228,11 +236,13 @@ fn assert_detected(mutant: Mutant, seeds: impl IntoIterator<Item = u64> + Clone 
 }
 
 #[test]
+#[ignore = "slow: tools/test --long protocol"]
 fn a_log_that_acknowledges_before_it_syncs_is_found() {
     assert_detected(Mutant::AcknowledgedEarly, [1, 2, 3, 6, 8, 9, 18, 23], "equal states");
 }
 
 #[test]
+#[ignore = "slow: tools/test --long protocol"]
 fn a_leader_that_answers_reads_without_a_majority_is_found() {
     assert_detected(Mutant::UnconfirmedReads, [11, 12, 13, 19, 35, 42, 46, 48], "Linearizable");
 }
@@ -243,11 +253,13 @@ fn a_skipped_quarantine_is_found() {
 }
 
 #[test]
+#[ignore = "slow: tools/test --long protocol"]
 fn a_lease_that_eviction_does_not_know_of_is_found() {
     assert_detected(Mutant::UnrecordedLeases, 0..20, "Leases hold");
 }
 
 #[test]
+#[ignore = "slow: tools/test --long protocol"]
 fn a_node_that_votes_with_an_empty_folder_is_found() {
     assert_detected(Mutant::UnmarkedVoter, [30, 37, 41, 66, 69, 79, 86], "equal states");
 }
@@ -258,61 +270,73 @@ fn an_acknowledgement_after_one_fsync_is_found() {
 }
 
 #[test]
+#[ignore = "slow: tools/test --long protocol"]
 fn a_replay_that_skips_damage_is_found() {
     assert_detected(Mutant::ReplayPastDamage, MUTANT_SEEDS, "Damage is reported");
 }
 
 #[test]
+#[ignore = "slow: tools/test --long protocol"]
 fn a_newer_page_that_displaces_an_older_one_is_found() {
     assert_detected(Mutant::NewerPageDisplaces, MUTANT_SEEDS, "Durable means durable");
 }
 
 #[test]
+#[ignore = "slow: tools/test --long protocol"]
 fn a_repair_that_resurrects_a_deleted_value_is_found() {
     assert_detected(Mutant::RepairResurrects, MUTANT_SEEDS, "Linearizable");
 }
 
 #[test]
+#[ignore = "slow: tools/test --long protocol"]
 fn a_checkpoint_newer_than_the_journal_is_found() {
     assert_detected(Mutant::CheckpointAhead, MUTANT_SEEDS, "Synced records survive");
 }
 
 #[test]
+#[ignore = "slow: tools/test --long protocol"]
 fn cleaning_without_a_reserve_is_found() {
     assert_detected(Mutant::NoCleaningReserve, MUTANT_SEEDS, "A full journal recovers");
 }
 
 #[test]
+#[ignore = "slow: tools/test --long protocol"]
 fn rewriting_without_the_reserve_is_found() {
     assert_detected(Mutant::RewriteWithoutReserve, MUTANT_SEEDS.skip(2).step_by(3), "a rotation does not finish");
 }
 
 #[test]
+#[ignore = "slow: tools/test --long protocol"]
 fn a_counted_holder_that_lost_its_page_is_found() {
     assert_detected(Mutant::LostPageCounted, MUTANT_SEEDS, "Copies are restored");
 }
 
 #[test]
+#[ignore = "slow: tools/test --long protocol"]
 fn a_node_that_joins_without_its_disk_is_found() {
     assert_detected(Mutant::EmptyFolderJoins, MUTANT_SEEDS, "Durable means durable");
 }
 
 #[test]
+#[ignore = "slow: tools/test --long protocol"]
 fn an_uploader_that_trusts_any_conflict_reply_is_found() {
     assert_detected(Mutant::TrustAny409, MUTANT_SEEDS, "States are true");
 }
 
 #[test]
+#[ignore = "slow: tools/test --long protocol"]
 fn a_block_id_without_the_version_is_found() {
     assert_detected(Mutant::UnversionedBlocks, MUTANT_SEEDS, "Create once");
 }
 
 #[test]
+#[ignore = "slow: tools/test --long protocol"]
 fn an_unpin_at_the_commit_is_found() {
     assert_detected(Mutant::UnpinAtCommit, MUTANT_SEEDS, "Pages are pinned");
 }
 
 #[test]
+#[ignore = "slow: tools/test --long protocol"]
 fn a_folder_that_is_not_verified_is_found() {
     assert_detected(Mutant::UnverifiedFolder, MUTANT_SEEDS, "Deleted stays deleted");
 }
@@ -323,6 +347,7 @@ fn a_delete_without_a_tombstone_is_found() {
 }
 
 #[test]
+#[ignore = "slow: tools/test --long protocol"]
 fn a_stale_fill_is_found() {
     assert_detected(Mutant::StaleFill, MUTANT_SEEDS, "Deleted stays deleted: a read");
 }

@@ -1,7 +1,7 @@
 //! `cargo xtask bare`: tests a clean clone on a minimal Debian 12.
 //!
-//! The task builds and caches a Debian root with mmdebstrap, clones the repository into it, and runs `tools/test` and
-//! `tools/demo` as an ordinary user with sudo. The Rust toolchain, cargo's downloads and local certificate authorities
+//! The task builds and caches a Debian root with mmdebstrap, clones the repository into it, and runs the README's
+//! commands as an ordinary user with sudo. The Rust toolchain, cargo's downloads and local certificate authorities
 //! come from the host, and `tools/setup` must install everything else.
 
 use crate::execute::{ExecuteError, execute};
@@ -21,7 +21,7 @@ pub(crate) struct BareArgs {
     #[arg(long, value_name = "URL")]
     mirror: Option<String>,
     /// Shell command to run in the clone.
-    #[arg(long, value_name = "COMMAND", default_value = "tools/test && tools/demo")]
+    #[arg(long, value_name = "COMMAND", default_value = "tools/demo && tools/test && tools/test --full")]
     run: String,
     /// Remove the root first, if there is one.
     #[arg(long)]

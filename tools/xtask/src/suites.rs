@@ -6,7 +6,7 @@ use std::{path::Path, process::Command};
 
 #[derive(Args, Debug)]
 pub(crate) struct BuildArgs {
-    /// Use the suites and the daemon that `tools/test` has just built.
+    /// Use the suites and the daemon that `tools/test --full` has just built.
     #[arg(long)]
     built: bool,
 }

@@ -15,6 +15,7 @@ mod equality;
 mod exits;
 mod files;
 mod folders;
+mod gateway;
 mod keys;
 mod library;
 mod local;
