@@ -25,13 +25,17 @@ const ROWS: [Row; 9] = [
     ("checkpoint", "load own", "eight clients load their own object"),
     ("checkpoint", "load same", "eight clients load the same object"),
 ];
-/// A chart has room only for short labels.
-const CHART_ROWS: [Row; 5] = [
-    ("scale", "put", "eight clients put"),
-    ("scale", "get", "eight clients get"),
-    ("hot", "get", "eight get one prefix"),
-    ("one", "put", "one fast client puts"),
-    ("one", "get", "one fast client gets"),
+/// The chart has every row, but room only for short labels.
+const CHART_LABELS: [&str; ROWS.len()] = [
+    "eight clients put",
+    "eight clients get",
+    "eight get one prefix",
+    "one fast client puts",
+    "one fast client gets",
+    "four put after a join",
+    "eight save objects",
+    "eight load objects",
+    "eight load one object",
 ];
 /// With a smaller share of idle CPU, the cores may have been the limit instead of the links.
 const CPU_IDLE_MIN: f64 = 0.05;
@@ -90,16 +94,15 @@ impl Links {
 
     /// The chart of the README and of the page's summary.
     pub(super) fn chart(&self) -> Chart {
-        let group = |row: &Row| {
-            let (_, _, label) = row;
+        let group = |(row, label): (&Row, &str)| {
             let values = STORES.map(|(store, _)| self.figures(store, row).map(|it| it.of_ideal));
             let bars = values.into_iter().zip(self.shares(row)).map(|(value, label)| Bar { value, label });
-            Group { label: (*label).to_owned(), bars: bars.collect() }
+            Group { label: label.to_owned(), bars: bars.collect() }
         };
         Chart {
-            title: "KV blocks on eight data nodes: share of the links' rate",
+            title: "Blocks and objects on eight data nodes: share of the links' rate",
             series: STORES.map(|(_, name)| name).into_iter().zip([BLUE, ORANGE, GREY]).collect(),
-            groups: CHART_ROWS.iter().map(group).collect(),
+            groups: ROWS.iter().zip(CHART_LABELS).map(group).collect(),
         }
     }
 
@@ -157,6 +160,14 @@ mod tests {
         assert!(table.contains("has joined | † 0.70 | – | – | 1.02 |"), "{table}");
         assert_eq!(links.sources(), "- quarry: one run on 2026-01-02; m.\n- mooncake: one run on 2026-01-02; m.\n");
         let chart = links.chart().svg();
-        assert!(chart.contains(">0.60 (10.0 % failed)<") && !chart.contains("joined"), "{chart}");
+        assert!(chart.contains(">0.60 (10.0 % failed)<") && chart.contains(">0.70<"), "{chart}");
+    }
+
+    #[test]
+    fn the_published_figures_are_from_one_day_and_one_machine() {
+        let Links(all) = serde_json::from_str(include_str!("../../../../docs/performance/links.json")).unwrap();
+        for it in &all {
+            assert_eq!((&it.day, &it.machine), (&all[0].day, &all[0].machine), "run `cargo xtask figures --links`");
+        }
     }
 }
