@@ -1,6 +1,7 @@
 """The docs' examples and the type stubs."""
 
 import json
+import re
 import shlex
 import subprocess
 import sys
@@ -20,7 +21,7 @@ def test_the_readme_prints_a_stored_value() -> None:
 
 def test_the_readme_saves_and_resumes_a_model(own_cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("QUARRY_CLUSTER", str(own_cluster.file))
-    subprocess.run([find_command(), "namespace", "create", "runs", "--class", "objects"], check=True)
+    subprocess.run([find_command(), "namespace", "create", "trials", "--class", "objects"], check=True)
     save, resume = code_blocks("README.md", "python")[1].split("step = ")
     forget = "saved = model.weight.clone()\nmodel = torch.nn.Linear(4, 4)\n"
     after = "print(step, torch.equal(model.weight, saved))"
@@ -74,6 +75,18 @@ def test_two_processes_share_blocks_as_the_manual_says(
     assert run_python(prefill) == "stored [True, True, True]\n"
     assert run_python(decode) == "found [True, True, True, False] loaded [0, 1, 2]\n"
     assert run_python(adapter) == ""
+
+
+def test_no_two_pages_create_the_same_namespace_on_the_cluster_of_the_tutorial() -> None:
+    creation = r'(?:namespace create |s3 mb s3://|(?:create_namespace|create_objects|Spec::\w+)\(")([\w-]+)'
+    creators: dict[str, Path] = {}
+    for page in [ROOT / "README.md", ROOT / "docs/start/tutorial.md", *ROOT.glob("docs/use/*.md")]:
+        shared = [part for part in page.read_text().split("```") if "quarry_store.up(" not in part]
+        # All examples of that guide use the cluster that its first one starts.
+        if page.name != "python.md":
+            for name in re.findall(creation, "".join(shared)):
+                assert creators.setdefault(name, page) == page, name
+    assert {"kv", "records", "runs"} <= creators.keys()
 
 
 def test_the_manual_names_every_error() -> None:
