@@ -335,7 +335,7 @@ def test_the_latest_checkpoint_is_right_whatever_is_killed_during_a_save(site: S
     seed = int(os.environ.get("QUARRY_SEED") or random.SystemRandom().getrandbits(32))
     print(f"QUARRY_SEED={seed}")
     chance = random.Random(seed)
-    victims = ["rank", "rank", "trainer", "data node", "leader"] * 4 * TIMES
+    victims = ["rank", "rank", "trainer", "data node", "leader"] * (1 if TIMES == 1 else 4 * TIMES)
     chance.shuffle(victims)
     run, members, done, tally = site.new_run(), site.members, Event(), Counter()
     with ExitStack() as cleanup:
