@@ -109,7 +109,8 @@ class QuarryTier(Tier):
         self._recent = RecentNames(_REFRESH_SECONDS)
         self._lookups = Lookups(self.client, self._submit)
 
-        connector = Connector(engine.connector)
+        connector = self._connector = Connector(engine.connector)
+        self._filters_offers = False
         self._room = Room(connector, len(self.memory))
         self._admission = Admission(connector, self._room, self._ask, self.block_size_bytes, extra_wait)
         if self.can_read:
@@ -181,6 +182,10 @@ class QuarryTier(Tier):
     def on_schedule_end(self, context: ScheduleEndContext) -> None:
         self._keys.holds_kv |= bool(context.new_req_ids)
         self._lookups.send()
+        # vLLM creates the manager after its tiers, so the constructor cannot do this.
+        if not self._filters_offers:
+            self._filters_offers = True
+            self._connector.filter_offers(self, self._due_for_refresh)
 
     @contained()
     def on_request_finished(self, req_context: ReqContext) -> None:
@@ -238,6 +243,12 @@ class QuarryTier(Tier):
             return Walk(prompt.limit)
         self._pin_arrived()
         return self._admission.decide(self._request(context), prompt)
+
+    @contained(lambda _tier, keys, _context: keys)
+    def _due_for_refresh(self, keys: Sequence[OffloadKey], context: ReqContext) -> Sequence[OffloadKey]:
+        names = self._names(context, keys)
+        due = self._recent.lacking(time.monotonic(), names)
+        return [key for key, name in zip(keys, names, strict=True) if name in due]
 
     def _ask(self, request: Request, keys: Collection[OffloadKey]) -> None:
         # After a weight update, an engine that holds KV must reset its cache before it shares chunks again.

@@ -15,15 +15,18 @@ class RecentNames:
         self._current: set[Hashable] = set()
         self._previous: set[Hashable] = set()
 
-    def add(self, now: float, names: Iterable[Name]) -> set[Name]:
-        """Returns the names that were not in the set. The others keep their expiry."""
+    def lacking(self, now: float, names: Iterable[Name]) -> set[Name]:
+        """Returns the names that are not in the set."""
         period = int(now / self._period_seconds)
         if period != self._period:
             self._previous = self._current if period == self._period + 1 else set()
             self._current = set()
             self._period = period
+        return set(names).difference(self._current).difference(self._previous)
 
-        new = set(names).difference(self._current).difference(self._previous)
+    def add(self, now: float, names: Iterable[Name]) -> set[Name]:
+        """Returns the names that were not in the set. The others keep their expiry."""
+        new = self.lacking(now, names)
         self._current |= new
         return new
 

@@ -36,6 +36,7 @@ _CALLS = [
     f"{_TIERING}:SecondaryTierManager.block_size_bytes",
     f"{_MANAGER}:CPUPrimaryTierOffloadingManager._get_num_free_chunks",
     f"{_MANAGER}:CPUPrimaryTierOffloadingManager.prepare_read",
+    f"{_MANAGER}:TieringOffloadingManager._cascade_existing_chunks_to_request_level_tiers",
     f"{_MANAGER}:TieringOffloadingManager._flush_pending_promotions",
     f"{_MANAGER}:TieringOffloadingManager._maybe_process_finished_jobs",
     "vllm.distributed.kv_transfer.kv_connector.v1.offloading.scheduler:OffloadingConnectorScheduler._lookup",

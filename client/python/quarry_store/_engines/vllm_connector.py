@@ -6,9 +6,11 @@ vLLM walk over all of its keys in every step. `Connector.intercept` therefore pu
 
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeAlias
 
 from .vllm_compat import VLLM, LookupResult, OffloadKey, ReqContext, RequestStatus
+
+Chunks: TypeAlias = Sequence[OffloadKey]
 
 
 class Group(NamedTuple):
@@ -97,6 +99,22 @@ class Connector:
             return result
 
         scheduler._lookup, scheduler.get_num_new_matched_tokens = walk_or_defer, match_and_load
+
+    def filter_offers(self, tier: object, select: Callable[[Chunks, ReqContext], Chunks]) -> None:
+        """Lets `select` choose among the chunks of the CPU tier that vLLM is about to offer to `tier` again.
+
+        Otherwise vLLM would pin and unpin every chunk of a popular document for each request.
+        """
+        manager = self._scheduler.manager
+        offer = manager._cascade_existing_chunks_to_request_level_tiers
+        alone = {manager.secondary_tiers.index(tier)}
+
+        def offer_selected(keys: Chunks, req_context: ReqContext, request_level_tiers: set[int]) -> None:
+            if request_level_tiers == alone:
+                keys = select(keys, req_context)
+            offer(keys, req_context, request_level_tiers)
+
+        manager._cascade_existing_chunks_to_request_level_tiers = offer_selected
 
     def start_load(self, prompt: Prompt) -> None:
         """Repeats the scheduler's last query about a waiting request, which vLLM allows at any time in a step."""

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 from vllm.config import KVEventsConfig
@@ -91,7 +91,12 @@ def test_a_miss_passes_waiting_hits_and_short_hits_overtake_a_long_one_by_its_si
 def test_many_requests_for_one_document_look_up_and_load_each_chunk_once(small: Start) -> None:
     serve(small(), [prompt(0, 200)])
     engine = small()
-    assert serve(engine, [prompt(0, 200)] * 32) == [200] * 32
+    with (
+        patch("quarry_store.vllm.time", monotonic=Mock(return_value=time.monotonic() + 600)),
+        patch.object(engine.tier, "submit_store", wraps=engine.tier.submit_store) as refresh,
+    ):
+        assert serve(engine, [prompt(0, 200)] * 32) == [200] * 32
+    assert not refresh.called
     stats = engine.tier.client.stats()
     assert (stats.lookups.blocks, stats.loads.blocks) == (200, 200)
 
