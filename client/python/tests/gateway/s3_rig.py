@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
+from tempfile import TemporaryFile
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -110,7 +111,7 @@ def own_gateway(cluster: LocalCluster, *flags: object) -> Iterator[Own]:
     assert cluster.gateway
     command = [find_command(), "gateway", "--output=json", f"--cluster={cluster.file}", f"--timeout={TIMEOUT}s"]
     command += ["--listen=127.0.0.1:0", "--admin-listen=127.0.0.1:0", f"--keys={keys_file(cluster)}", *map(str, flags)]
-    with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
+    with TemporaryFile("a+b") as log, subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log) as process:
         try:
             assert process.stdout
             report = json.loads(process.stdout.readline())
@@ -118,6 +119,10 @@ def own_gateway(cluster: LocalCluster, *flags: object) -> Iterator[Own]:
             yield Own(gateway, process, report["admin_address"])
         finally:
             process.kill()
+            log.seek(0)
+            output = log.read().decode(errors="replace")
+            print(output)
+    assert "panicked at" not in output
 
 
 def keys_file(cluster: LocalCluster) -> Path:
