@@ -130,6 +130,7 @@ class QuarryTier(Tier):
 
     @contained(lambda tier, job_metadata: tier._fail(job_metadata))
     def submit_load(self, job_metadata: TransferJob) -> None:
+        self._keys.holds_kv = True
         request = self._requests.get(job_metadata.req_context.req_id) or Request(job_metadata.req_context)
         if not allocate(job_metadata):
             # vLLM expects success, and recomputes the chunks.
@@ -208,7 +209,7 @@ class QuarryTier(Tier):
     @contained()
     def drain_jobs(self) -> None:
         """Waits for all jobs. Each of their steps has a deadline. vLLM may then reset the CPU tier."""
-        self._room.unpin_all()
+        self._admission.prepare_reset()
         while self._running:
             self._queue.wait(timeout=1.0)
             self._poll()

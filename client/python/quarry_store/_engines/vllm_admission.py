@@ -65,6 +65,7 @@ class Admission:
         self._chunk_bytes = chunk_bytes
         self._extra_wait = extra_wait
         self._step = _Step()
+        self._may_prefetch = True
         self._admitted: dict[str, Plan] = {}
         self.loading: set[OffloadKey] = set()
         """The chunks of the running loads."""
@@ -72,6 +73,7 @@ class Admission:
         self.load_rate = LoadRate()
 
     def decide(self, request: Request, prompt: Prompt) -> Walk | Defer:
+        self._may_prefetch = True
         if request.plan is None or request.plan.search.wanted != prompt.wanted:
             self.release(request.context.req_id)
             request.plan = Plan(prompt, Search(prompt.groups, prompt.wanted))
@@ -102,10 +104,15 @@ class Admission:
         """Advances the requests that the scheduler has not reached, so that their hits load while the GPU is busy."""
         try:
             for request in requests:
-                if request.plan and request.context.req_id not in self._step.seen:
+                if self._may_prefetch and request.plan and request.context.req_id not in self._step.seen:
                     self._prefetch(request, request.plan)
         finally:
             self._step = _Step()
+
+    def prepare_reset(self) -> None:
+        """Starts no load until the scheduler asks again. If it is paused for an update, no old KV may return."""
+        self._may_prefetch = False
+        self._room.unpin_all()
 
     def start_loading(self, request: Request, keys: Collection[OffloadKey]) -> None:
         """vLLM's walk may have added chunks to the hit, such as an earlier window. They hold room too."""

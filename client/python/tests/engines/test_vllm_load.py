@@ -10,6 +10,7 @@ from unittest.mock import Mock, patch
 
 import pytest
 from vllm.config import KVEventsConfig
+from vllm.v1.core.sched.interface import PauseState
 from vllm.v1.request import RequestStatus
 
 from quarry_store import LocalCluster, Namespace
@@ -86,6 +87,26 @@ def test_a_miss_passes_waiting_hits_and_short_hits_overtake_a_long_one_by_its_si
 
     assert started == {miss, *others[:4]}
     assert [engine.finish(it) // BLOCK_TOKENS for it in (first, second, *others)] == [16] * 2 + [4] * 8
+
+
+@pytest.mark.parametrize(("is_reset", "chunks"), [(False, 8), (True, 0)])
+def test_a_hit_that_the_scheduler_skips_is_loaded_except_after_a_reset(
+    small: Start, is_reset: bool, chunks: int
+) -> None:
+    serve(small(), [prompt(0, 8)])
+    engine = small()
+    request = engine.add(prompt(0, 8))
+    engine.step()
+    engine.scheduler.set_pause_state(PauseState.PAUSED_ALL)
+    if is_reset:
+        assert engine.core.reset_prefix_cache(reset_connector=True)
+    eventually(engine.step)
+    assert engine.tier.client.stats().loads.blocks == chunks
+
+    if is_reset:
+        engine.update("1")
+    engine.scheduler.set_pause_state(PauseState.UNPAUSED)
+    assert engine.finish(request) == chunks * BLOCK_TOKENS
 
 
 def test_many_requests_for_one_document_look_up_and_load_each_chunk_once(small: Start) -> None:
