@@ -38,7 +38,7 @@ mod spec;
 
 pub use binary::built_binary;
 pub use error::LocalError;
-pub use panics::PanicCheck;
+pub use panics::{PanicCheck, find_panic};
 pub use quarry_tools_common::member::Member;
 use rustix::process::Pid;
 pub use rustix::process::Signal;

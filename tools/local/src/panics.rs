@@ -1,4 +1,4 @@
-//! Fails a test if one of its processes has panicked, which retries and the other nodes would otherwise hide.
+//! Finds the panics of a cluster's processes, which retries and the other nodes would otherwise hide.
 
 use std::{
     fs,
@@ -25,32 +25,37 @@ impl PanicCheck {
 impl Drop for PanicCheck {
     fn drop(&mut self) {
         // A second panic would abort all tests of this process.
-        if !std::thread::panicking() {
-            check_folder(&self.0);
+        if !std::thread::panicking()
+            && let Some(found) = find_panic(&self.0)
+        {
+            panic!("{found}");
         }
     }
 }
 
-/// Skips what it cannot read, because nodes may still be removing files.
-fn check_folder(folder: &Path) {
-    for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
-        let Ok(kind) = entry.file_type() else { continue };
+/// Describes a panic that a log below `folder` shows. Skips what it cannot read, because nodes may be removing files.
+#[must_use]
+pub fn find_panic(folder: &Path) -> Option<String> {
+    fs::read_dir(folder).ok()?.flatten().find_map(|entry| {
+        let kind = entry.file_type().ok()?;
         let path = entry.path();
         let is_log = path.ends_with("log") || path.extension().is_some_and(|it| it == "log");
         // A node's `data` has journals, but no output.
         if kind.is_dir() && !path.ends_with("data") {
-            check_folder(&path);
+            find_panic(&path)
         } else if kind.is_file() && is_log {
-            check_log(&path);
+            panic_in_log(&path)
+        } else {
+            None
         }
-    }
+    })
 }
 
-fn check_log(path: &Path) {
-    let bytes = fs::read(path).unwrap_or_default();
+fn panic_in_log(path: &Path) -> Option<String> {
+    let bytes = fs::read(path).ok()?;
     let log = String::from_utf8_lossy(&bytes);
     let panic: Vec<_> = log.lines().skip_while(|line| !line.contains("panicked at")).take(QUOTED_LINES).collect();
-    assert!(panic.is_empty(), "{} shows a panic:\n{}", path.display(), panic.join("\n"));
+    if panic.is_empty() { None } else { Some(format!("{} shows a panic:\n{}", path.display(), panic.join("\n"))) }
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use quarry_admin as admin;
 use quarry_bench::cluster::{ClusterHandle, ClusterSpec, FIRST_SHARD, Launcher};
 use quarry_build_id::BUILD_ID;
 use quarry_daemon::config::RaftSection;
-use quarry_local::{LocalCluster, LocalSpec, Report, Signal};
+use quarry_local::{LocalCluster, LocalSpec, Report, Signal, find_panic};
 use quarry_proto::v1;
 use quarry_tools_common::{exit::Failure, member::Member, traffic::Traffic};
 use quarry_trust::Trust;
@@ -62,7 +62,10 @@ impl ClusterHandle for Handle {
     }
 
     fn stop(&mut self) -> LocalBoxFuture<'_, Result<(), Failure>> {
-        Box::pin(async move { Ok(self.0.stop().await?) })
+        Box::pin(async move {
+            self.0.stop().await?;
+            find_panic(self.0.dir()).map_or(Ok(()), |found| Err(Failure::error(found)))
+        })
     }
 
     fn leave_running(self: Box<Self>) {
