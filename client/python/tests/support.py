@@ -72,7 +72,11 @@ def resident_bytes() -> int:
 
 def run_python(script: str, *arguments: object) -> str:
     """Runs a script in a new interpreter and returns its output."""
-    command = [sys.executable, "-P", "-c", dedent(script), *map(str, arguments)]
+    script = dedent(script)
+    if ".up(" in script:
+        check = Path(__file__).with_name("exit_on_panic.py").read_text()
+        script = f"exec({check!r}, {{}})\n{script}"
+    command = [sys.executable, "-P", "-c", script, *map(str, arguments)]
     return subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True, timeout=200).stdout
 
 

@@ -4,6 +4,7 @@ import multiprocessing
 import os
 import pickle
 import signal
+import subprocess
 import threading
 from concurrent.futures import ProcessPoolExecutor
 from operator import methodcaller
@@ -123,6 +124,18 @@ def test_a_local_cluster_ends_with_its_process_and_reopens_with_its_durable_valu
     eventually(lambda: not any(Path("/proc", pid).exists() for pid in pids))
     with qs.up(folder) as cluster, cluster.connect() as client:
         assert client.namespace("saved").get("key") == b"kept"
+
+
+def test_a_panic_in_the_cluster_of_a_script_fails_its_test(capfd: pytest.CaptureFixture[str]) -> None:
+    script = """
+        import quarry_store as qs
+
+        with open(qs.up(data_nodes=1).file.parent / "meta-1/log", "a") as log:
+            log.write("thread 'main' panicked at lib.rs:1:1")
+    """
+    with pytest.raises(subprocess.CalledProcessError):
+        run_python(script)
+    assert "panicked at lib.rs" in capfd.readouterr().err
 
 
 def test_a_temporary_cluster_leaves_nothing_behind(own_cluster: LocalCluster) -> None:
