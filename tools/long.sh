@@ -1,7 +1,7 @@
 # shellcheck shell=bash disable=SC2154 # tools/test sets cargo_test
 # The suites of `tools/test --long`, which sources this file. Unlike the gate, they load the host's libfabric.
 
-long_suites="programs libfabric abuse journal origins protocol costs verbs checkpoints losses engines s3 upgrade deploy bare dist"
+long_suites="programs libfabric abuse journal origins protocol costs verbs checkpoints overload losses engines s3 upgrade deploy bare dist"
 
 # The programs that a suite needs, beyond those that tools/setup installs.
 programs_of() {
@@ -9,6 +9,7 @@ programs_of() {
         programs) echo kubectl promtool chromium systemd-analyze ;;
         origins | verbs | checkpoints | s3) echo micromamba ;;
         deploy) echo mmdebstrap kubectl podman runc iptables nsenter ;;
+        overload) echo ip tc curl unshare ;;
         bare) echo mmdebstrap ;;
         dist) echo micromamba mmdebstrap ;;
     esac
@@ -47,6 +48,12 @@ run_long() {
             step checkpoints env QUARRY_ABUSE_TIMES=10 tools/test-python --installed -o faulthandler_timeout=0 tests/checkpoints
             step fsspec tools/test-python --installed tests/filesystem/long_abstract_suite.py
             step torchtitan tools/test-python --torchtitan
+            ;;
+        overload)
+            local python=(env QUARRY_BIN="$target/debug" "$target/python/bin/python")
+            step sweep "${python[@]}" tools/bench/sweep.py --jobs 2
+            step many-writers "${python[@]}" tools/bench/sweep.py --workloads save --loads 256 --callers 256 --object 8
+            step training "${python[@]}" tools/bench/training.py
             ;;
         losses) step losses tools/test-python --installed -s -o faulthandler_timeout=0 tests/losses/long_losses.py ;;
         engines)

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measures the table "Links" of docs/performance.md. `cargo xtask figures --links` calls it and renders the results.
+"""Measures the tables of links in docs/performance.md. `cargo xtask figures --links` calls it and renders them.
 
 Each run of a case is a run of `scenario.py` on a new cluster, and has its needs. A figure is the median of the runs.
 The results replace those of the same case and store in the file, which is saved after each.
@@ -21,6 +21,7 @@ from statistics import median
 from typing import Any
 
 from fleet.scenarios import SCENARIOS
+from harness.command_line import folder
 
 HERE = Path(__file__).resolve().parent
 STORES = ["quarry", "mooncake", "sockets"]
@@ -33,6 +34,7 @@ class Case:
     arguments: str
     # The phases to record. Numbered phases, such as `get 0` and `get 1`, count as one.
     phases: list[str]
+    stores: tuple[str, ...] = tuple(STORES)
 
 
 CASES = {
@@ -40,7 +42,9 @@ CASES = {
     "hot": Case("hot --batch 128", ["get"]),
     "one": Case("scale --clients 1 --client-mbit 1600 --batch 128", ["put", "get"]),
     "grow": Case("grow --nodes 7 --clients 4 --region 128 --rounds 4", ["joined"]),
-    "checkpoint": Case("checkpoint --object 96", ["save", "load own", "load same"]),
+    "checkpoint": Case("checkpoint --mbit 100 --region 256 --object 96", ["save", "load own", "load same"]),
+    "ranks": Case("save --mbit 100 --region 512 --nodes 3 --clients 32 --object 24", ["save"]),
+    "disks": Case("save --region 512 --nodes 3 --disk-mib-s 12", ["save"], ("quarry",)),
 }
 
 
@@ -84,12 +88,6 @@ def save(path: Path, result: dict[str, Any]) -> None:
     path.write_text(json.dumps(ordered, indent=2) + "\n")
 
 
-def folder(text: str) -> Path:
-    if not Path(text).is_dir():
-        raise argparse.ArgumentTypeError(f"there is no folder {text}")
-    return Path(text).resolve()
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--binaries", type=folder, help="the folder with quarry and raft-admin")
@@ -105,7 +103,8 @@ def main() -> None:
     versions, failed = {store: software(store, args) for store in args.stores}, []
     for name in args.cases:
         case = CASES[name]
-        for store in (it for it in args.stores if it in SCENARIOS[case.arguments.split()[0]].stores):
+        scenario = SCENARIOS[case.arguments.split()[0]]
+        for store in (it for it in args.stores if it in case.stores and it in scenario.stores):
             began, day = time.monotonic(), datetime.now(UTC).date().isoformat()
             try:
                 phases = measure(case, store, args)

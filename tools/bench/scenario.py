@@ -9,6 +9,7 @@ last line has all of them as JSON.
 
 import argparse
 import json
+import os
 from dataclasses import fields, replace
 
 from fleet import figures, sandbox
@@ -43,9 +44,13 @@ def parse() -> tuple[Scenario, Options]:
         parser.error(f"this scenario runs only with these stores: {', '.join(scenario.stores)}")
     if options.ipv6 and (options.store not in ("quarry", "engine") or options.fault != "none"):
         parser.error("--ipv6 works only with Quarry, and without a fault")
+    if options.disk_mib_s and options.store not in ("quarry", "engine"):
+        parser.error("--disk-mib-s works only with Quarry")
+    if not os.path.isdir(options.dir):
+        parser.error(f"there is no folder {options.dir}")
     if min(options.nodes, options.clients, options.batch, options.rounds, options.mbit) < 1:
         parser.error("--nodes, --clients, --batch, --rounds and --mbit must be at least 1")
-    return scenario, options
+    return scenario, replace(options, dir=os.path.abspath(options.dir))
 
 
 def main() -> None:

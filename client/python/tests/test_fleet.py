@@ -1,6 +1,7 @@
 """The arithmetic of the model of links in tools/bench. The model itself needs root."""
 
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 sys.path.append(str(Path(__file__).parents[3] / "tools/bench"))
@@ -9,6 +10,7 @@ from fleet.figures import Call, Phase
 from fleet.network import Traffic
 from fleet.options import Options, Verb
 from fleet.trace import Request, ideal_lru
+from overload.cell import Cell, Figures
 
 BLOCK = 1 << 20
 OPTIONS = Options(block=BLOCK >> 10, copies=2)
@@ -40,3 +42,20 @@ def test_the_ideal_of_a_put_allows_for_its_copies() -> None:
 def test_the_ideal_cache_evicts_the_tail_of_a_prompt_before_its_head() -> None:
     requests = [Request(0, list(keys)) for keys in ("abc", "de", "abc")]
     assert [8 * ideal_lru(requests, capacity) for capacity in (2, 3, 4, 5)] == [0, 1, 2, 3]
+
+
+def test_a_sweep_offers_its_load_and_never_reports_more_than_it_offered() -> None:
+    light = Cell("save", "disks", load=0.5, callers=4, object_mib=32, mib_s=16)
+    heavy = replace(light, load=16)
+    assert (light.period, heavy.period) == (4, 0.125)
+    assert light.useful(128 << 20, seconds=14) == 0.5
+    assert heavy.useful(128 << 20, seconds=10) == 0.8
+
+
+def test_only_calls_of_values_may_fail_under_overload_and_the_rate_must_hold() -> None:
+    saves = Cell("save", "disks", load=16, callers=4, object_mib=32, mib_s=16)
+    puts = replace(saves, name="durable")
+    shed = Figures(useful=0.9, wire=2, disk=2, calls=4, slowest_s=10, cpu_s=1, cpu_idle=1, errors={"timeout": 1})
+    assert saves.faults(shed) == replace(puts, load=0.5).faults(shed) == ["failures"]
+    assert puts.faults(shed) == []
+    assert puts.faults(replace(shed, useful=0.3)) == ["rate"]

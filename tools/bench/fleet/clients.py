@@ -151,12 +151,16 @@ class Sockets(Client):
 STORES: dict[str, type[Client]] = {"quarry": Quarry, "engine": Engine, "mooncake": Mooncake, "sockets": Sockets}
 
 
-def start(options: Options, placement: Placement) -> None:
-    """Moves this process to its host, in a session of its own like the servers, and connects."""
-    with open(f"/run/netns/h{placement.host}") as host, open(f"{placement.host}.log", "a") as log:
-        assert ctypes.CDLL(None).setns(host.fileno(), 0) == 0
+def enter(host: int) -> None:
+    """Moves this process to a host, in a session of its own like the servers."""
+    with open(f"/run/netns/h{host}") as namespace, open(f"{host}.log", "a") as log:
+        assert ctypes.CDLL(None).setns(namespace.fileno(), 0) == 0
         os.dup2(log.fileno(), 2)
     os.setsid()
+
+
+def start(options: Options, placement: Placement) -> None:
+    enter(placement.host)
     if placement.states_host:
         os.environ["QUARRY_HOST"] = f"h{placement.host}"
     Client.here = STORES[options.store](options, placement)

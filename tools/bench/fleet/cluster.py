@@ -3,11 +3,12 @@
 import json
 import re
 import subprocess
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from harness.waits import TIMEOUT, wait_until
 
+from .disks import Disks
 from .network import ADMIN_PORT, METAS, Network
 from .options import MIB, OBJECT_COPIES
 from .sandbox import retry, sh
@@ -17,15 +18,20 @@ BLOCKS, OBJECTS = "kv", "objects"
 ORIGIN = Path("origin") / OBJECTS
 AS_ADMIN = f"env QUARRY_CLUSTER={CLUSTER_FILE} QUARRY_CREDENTIALS=admin.pem"
 RAFT_ADMIN = f"{AS_ADMIN} raft-admin"
+# The scrub's default rate is small for a real disk, but would take all of a slowed one.
+JOURNAL_ON_DISK = 'journal = { size = "8GiB", scrub_rate = 0 }'
 
 
 class Cluster:
-    def __init__(self, network: Network, metas: tuple[int, ...] = METAS) -> None:
-        """Starts the meta nodes, whose links are unlimited."""
-        self.network, self.options = network, network.options
+    def __init__(
+        self, network: Network, metas: tuple[int, ...] = METAS, disks: Disks | None = None, settings: Sequence[str] = ()
+    ) -> None:
+        """Starts the meta nodes with `settings` and unlimited links. Without `disks`, all files are in memory."""
+        self.network, self.options, self.disks = network, network.options, disks
         self.processes: dict[int, subprocess.Popen[str]] = {}
         self.wrapper: list[str] = []
         """A command that runs the nodes which start from now on."""
+        self._place_on_disk(ORIGIN.parent)
         ORIGIN.mkdir(parents=True)
         names = "\n".join(re.findall(r"^(?:uuid|root) = .*", sh("quarry keys root --out root.key"), re.M))
         addresses = json.dumps([network.address(meta) for meta in metas])
@@ -35,7 +41,7 @@ class Cluster:
         plan = ["version = 1", names.replace("uuid =", "cluster ="), f"shards = {self.options.shards}"]
         for meta in metas:
             network.plug(meta)
-            self._create("meta", meta, [f"raft.shards = {self.options.shards}"])
+            self._create("meta", meta, [f"raft.shards = {self.options.shards}", *settings])
             [certificate] = re.findall("^certificate = .*", Path(f"{meta}/node.key").read_text(), re.M)
             plan += ["[[metas]]", f"node = {meta}", f'address = "{network.address(meta)}"', certificate]
         Path("plan.toml").write_text("\n".join(plan))
@@ -51,7 +57,7 @@ class Cluster:
                 f"memory = {{ region_bytes = {[mib * MIB] * regions}, populate = false }}",
                 fabric or f'fabric.bind = "{self.network.ip(node)}"',
                 f'labels.host = "h{node}"',
-                'journal.size = "1GiB"',
+                JOURNAL_ON_DISK if self.disks else 'journal.size = "1GiB"',
                 'origin.folder = "../origin"',
                 *(setting.replace("NODE", str(node)) for setting in more),
             ]
@@ -103,7 +109,14 @@ class Cluster:
         lines = ["version = 1", *settings, f'admin.listen = "{network.address(host, ADMIN_PORT)}"', "[node]"]
         lines += [f'cluster = "../{CLUSTER_FILE}"', 'key = "node.key"', 'data_dir = "data"']
         Path(f"{host}/config.toml").write_text("\n".join([*lines, f'listen = "{network.address(host)}"']))
+        if role == "datanode":
+            self._place_on_disk(Path(f"{host}/data"))
         self._start(role, host)
+
+    def _place_on_disk(self, folder: Path) -> None:
+        if self.disks:
+            (self.disks.folder / folder).mkdir(mode=0o700, parents=True)
+            folder.symlink_to(self.disks.folder / folder)
 
     def _start(self, role: str, host: int) -> None:
         command = [*self.wrapper, "quarry", role, "--config", f"{host}/config.toml"]

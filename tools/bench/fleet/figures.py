@@ -2,7 +2,7 @@
 
 done         the share of the payload that was stored or found
 prefixes     the same for a get, counting in each call only the blocks before its first miss
-of_ideal     the rate, over that of evenly loaded links
+of_ideal     the rate, over that of evenly loaded links, or disks if those are slower
 by_bytes     the most that of_ideal could be, given the bytes on the busiest link; independent of CPU time
 at_once      data nodes at work together: all their bytes, over those of the busiest one in each sample
 client_wire  bytes on the clients' links per payload byte
@@ -39,7 +39,7 @@ class Phase:
     verb: Verb
     clients: set[int]
     nodes: list[int]
-    mbit: dict[int, int]
+    mbit: dict[int, float]
     calls: list[Call]
     # The counters at the start, at short intervals, and at the end.
     samples: list[dict[int, Traffic]]
@@ -77,6 +77,8 @@ class Phase:
         rates = {host: mbit * 1e6 / 8 for host, mbit in self.mbit.items() if mbit}
         # Each copy crosses the link of a client and that of a node.
         narrower = min(sum(rates[host] for host in side) for side in (self.clients, self.nodes))
+        if self.options.disk_mib_s and self.verb in ("save", "load"):
+            narrower = min(narrower, len(self.nodes) * self.options.disk_mib_s * MIB)
         ideal = narrower / self.options.copies_moved(self.verb)
         busiest_seconds = max(max(moved[host]) / rate for host, rate in rates.items()) or self.seconds
         peaks = sum(max(self._at_nodes(_between(*pair))) for pair in pairwise(self.samples))

@@ -13,6 +13,7 @@ from harness.waits import TIMEOUT
 
 from .clients import Placement, start, touch, work
 from .cluster import Cluster
+from .disks import Disks
 from .figures import Call, Phase
 from .network import FIRST_CLIENT, FIRST_NODE, METAS, PORT, Network, counters
 from .options import Options, Verb
@@ -46,7 +47,8 @@ class Fleet:
         self.results: dict[str, object] = {}
         # A worker's process ends with its last reference.
         self._lenders: list[Worker] = []
-        self._cluster = Cluster(self.network) if options.store in ("quarry", "engine") else None
+        self._disks = Disks(options.dir)
+        self._cluster = Cluster(self.network, disks=self._disks) if options.store in ("quarry", "engine") else None
         if options.store == "mooncake":
             master = METAS[0]
             self.network.plug(master)
@@ -69,6 +71,9 @@ class Fleet:
             self._cluster.add_nodes(new, mib)
         else:
             self._lenders += self._start([Placement(node, lent_mib=mib) for node in new])
+        if self.options.disk_mib_s:
+            for node in new:
+                self._disks.limit(self.cluster.processes[node].pid, self.options.disk_mib_s)
         time.sleep(SETTLE_SECONDS)
 
     def clients(self, hosts: Sequence[int] = (), states_host: bool = False) -> list[Worker]:
@@ -90,11 +95,11 @@ class Fleet:
         call_bytes = self.options.size(verb) * len(batches[0][0])
         for touched in [worker.process.submit(touch, call_bytes) for worker in workers]:
             touched.result(TIMEOUT)
-        samples, idle, began = [counters()], _idle_seconds(), time.monotonic()
+        samples, idle, began = [counters()], idle_seconds(), time.monotonic()
         jobs = [worker.work(verb, own, period) for worker, own in zip(workers, batches, strict=True)]
         while wait(jobs, SAMPLE_SECONDS).not_done and time.monotonic() < began + TIMEOUT:
             samples.append(counters())
-        seconds, idle = time.monotonic() - began, _idle_seconds() - idle
+        seconds, idle = time.monotonic() - began, idle_seconds() - idle
         samples.append(counters())
         calls, hosts = [call for job in jobs for call in job.result(0)], {worker.host for worker in workers}
         phase = Phase(self.options, verb, hosts, self.nodes, self.network.mbit, calls, samples, seconds, idle)
@@ -111,6 +116,6 @@ class Fleet:
         return workers
 
 
-def _idle_seconds() -> float:
+def idle_seconds() -> float:
     """Per core, since the machine's start."""
     return float(Path("/proc/uptime").read_text().split()[1]) / (os.cpu_count() or 1)

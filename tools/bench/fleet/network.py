@@ -50,8 +50,9 @@ class Network:
     def __init__(self, options: Options) -> None:
         self.options = options
         # The rate of each link. 0 is unlimited.
-        self.mbit: dict[int, int] = {}
-        sh("ip link add name switch mtu 9000 up type bridge mcast_snooping 0")
+        self.mbit: dict[int, float] = {}
+        # Without an address of its own, a bridge may take that of each new port.
+        sh("ip link add name switch address 02:00:00:00:00:fe mtu 9000 up type bridge mcast_snooping 0")
         sh(f"ip address add {self._subnet(SWITCH)} dev switch")
 
     def ip(self, host: int) -> str:
@@ -72,24 +73,24 @@ class Network:
             ip -n h{host} link set eth0 up
             ip -n h{host} address add {self._subnet(host)} dev eth0
             ip netns exec h{host} sysctl net.ipv4.tcp_congestion_control={self.options.tcp}""")
-        self._shape(host, mbit)
+        self.shape(host, mbit)
 
     def set_fault(self, fault: str) -> None:
         """Replaces the current fault."""
         rules = "".join(f"ether type ip {rule} drop; " for rule in FAULTS[fault])
         sh("nft add table bridge grey && nft flush table bridge grey")
         sh(f"nft 'table bridge grey {{ chain drops {{ type filter hook forward priority 0; {rules} }}; }}'")
-        self._shape(FIRST_NODE, self.options.mbit // (10 if fault == "slow" else 1))
+        self.shape(FIRST_NODE, self.options.mbit // (10 if fault == "slow" else 1))
 
     def host(self, host: int) -> Host:
         """Returns the place in which the processes of a plugged host start."""
         return Host(cleanup=None, log_folder=Path.cwd(), ip=self.ip(host), network_namespace=f"h{host}")
 
-    def _subnet(self, host: int) -> str:
-        return self.ip(host) + ("/64 nodad" if self.options.ipv6 else "/24")
-
-    def _shape(self, host: int, mbit: int) -> None:
+    def shape(self, host: int, mbit: float) -> None:
         self.mbit[host] = mbit
         if mbit:
             bucket = f"root tbf rate {mbit}mbit burst 128kb latency {self.options.queue_ms}ms"
             sh(f"tc qdisc replace dev h{host} {bucket} && tc -n h{host} qdisc replace dev eth0 {bucket}")
+
+    def _subnet(self, host: int) -> str:
+        return self.ip(host) + ("/64 nodad" if self.options.ipv6 else "/24")

@@ -35,6 +35,8 @@ class Options:
     mbit: int = option(200, "Mbit/s of a link, in each direction")
     client_mbit: int = option(0, "Mbit/s of a client's link; 0 is --mbit")
     queue_ms: int = option(50, "the queue of a link")
+    disk_mib_s: int = option(0, "MiB/s of a data node's disk, until the node restarts; 0 is unlimited")
+    dir: str = option("/var/tmp", "a folder on a disk, for the journals and the origin")
     tcp: str = option("reno", "the hosts' default congestion control")
     timeout: float = option(60.0, "seconds for a call of Quarry")
     budget: float = option(1.0, "seconds of an engine's budget")

@@ -6,11 +6,15 @@ import subprocess
 import sys
 import traceback
 from collections.abc import Callable
+from contextlib import ExitStack
 from pathlib import Path
 from typing import NoReturn
 
 from harness import mooncake
 from harness.waits import STATE_TIMEOUT, TIMEOUT, attempts
+
+# Removes what would outlast the namespaces, such as folders on a disk.
+cleanup = ExitStack()
 
 
 class CommandError(Exception):
@@ -42,10 +46,11 @@ def run(benchmark: Callable[[], int]) -> NoReturn:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     code = 2
     try:
-        # All files are in memory, so that no disk is the limit.
+        # This folder is in memory, and ends with the namespaces.
         sh("mount -t tmpfs none /run && ip link set lo up")
         os.chdir("/run")
-        code = benchmark()
+        with cleanup:
+            code = benchmark()
     except BaseException:
         for log in sorted(Path("/run").glob("*.log")):
             print(f"==> {log.name}", *log.read_text(errors="replace").splitlines()[-2:], sep="\n", file=sys.stderr)

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from harness.waits import TIMEOUT
 
 from .cluster import ORIGIN, RAFT_ADMIN
-from .model import Fleet
+from .model import Fleet, Worker
 from .network import FIRST_CLIENT, FIRST_NODE
 from .options import MIB, Options, Verb
 from .sandbox import retry, sh
@@ -36,10 +36,15 @@ def hot(fleet: Fleet, options: Options) -> None:
         share(turn, keys)
 
 
+def save(fleet: Fleet, options: Options) -> None:
+    """All clients save an object."""
+    _save(fleet, fleet.clients())
+
+
 def checkpoint(fleet: Fleet, options: Options) -> None:
     """All clients save an object and load it. Then all load the same one, from journals and from the origin."""
     clients = fleet.clients()
-    fleet.phase("save", "save", clients, lambda n: [[f"rank{n}"]])
+    _save(fleet, clients)
     fleet.phase("load own", "load", clients, lambda n: [[f"rank{n}"]])
     fleet.phase("load same", "load", clients, lambda _: [["rank0"]])
     _write_to_origin("weights", options)
@@ -121,6 +126,12 @@ def mixed(fleet: Fleet, options: Options) -> None:
         fleet.note(f"{verb}s done", sum(all(call.done) for call in calls) / len(calls))
 
 
+def _save(fleet: Fleet, clients: list[Worker]) -> None:
+    # A first save mostly measures how fast the kernel supplies fresh memory, which a node in service has touched.
+    fleet.phase("warm-up", "save", clients, lambda n: [[f"warm-up{n}"]])
+    fleet.phase("save", "save", clients, lambda n: [[f"rank{n}"]])
+
+
 def _drain(fleet: Fleet, node: int) -> None:
     began = time.monotonic()
     fleet.cluster.drain(node)
@@ -146,6 +157,7 @@ _THREE_NODES = Options(nodes=3, clients=3, region=256)
 SCENARIOS = {
     "scale": Scenario(scale, _ALL),
     "hot": Scenario(hot, _ALL),
+    "save": Scenario(save, _WITH_OBJECTS),
     "checkpoint": Scenario(checkpoint, _WITH_OBJECTS),
     "local": Scenario(local, _WITH_OBJECTS),
     "grow": Scenario(grow, _ALL),

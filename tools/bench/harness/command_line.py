@@ -13,6 +13,12 @@ def output_file(text: str) -> Path:
     return Path(text)
 
 
+def folder(text: str) -> Path:
+    if not Path(text).is_dir():
+        raise argparse.ArgumentTypeError(f"there is no folder {text}")
+    return Path(text).resolve()
+
+
 def program(name: str) -> str:
     if not (path := shutil.which(name)):
         raise argparse.ArgumentTypeError(f"{name} is not a program")

@@ -1,0 +1,129 @@
+"""The callers of a cell. Each has a client of its own with default settings, and several share a process."""
+
+import http.client
+import logging
+import random
+import socket
+import threading
+import time
+from contextlib import closing
+from functools import cache
+
+from fleet.clients import enter
+from fleet.cluster import BLOCKS, CLUSTER_FILE, CREDENTIALS, OBJECTS
+from fleet.figures import Call
+
+from .cell import CALL_VALUES, VALUE_BYTES, Cell
+from .rig import DURABLE, GATEWAY_SOCKET, connect
+
+# The default of the AWS SDKs.
+S3_SILENCE_SECONDS = 60
+# This prime is no divisor of a page, so a misplaced page has wrong bytes.
+PATTERN_BYTES = 1_000_003
+
+
+def key_of(number: int) -> str:
+    return f"rank{number}"
+
+
+def content(number: int, size: int) -> memoryview:
+    return _pattern(size)[number % PATTERN_BYTES :][:size]
+
+
+@cache
+def _pattern(size: int) -> memoryview:
+    return memoryview(random.Random(0).randbytes(PATTERN_BYTES) * (size // PATTERN_BYTES + 2))
+
+
+class Caller:
+    def __init__(self, cell: Cell) -> None:
+        from quarry_store.blocks import BlockClient
+
+        self.operation, self.size = cell.workload.operation, cell.call_bytes
+        self.target = bytearray(0 if cell.workload.is_write else self.size)
+        match self.operation:
+            case "save" | "load":
+                self.objects = connect().objects(OBJECTS)
+            case "durable put" | "cache put":
+                self.values = connect().namespace(DURABLE if self.operation == "durable put" else BLOCKS)
+            case "block store":
+                self.blocks = BlockClient(CLUSTER_FILE, credentials=CREDENTIALS)
+
+    def call(self, number: int) -> Call:
+        from quarry_store import BatchError, QuarryError
+
+        began = time.monotonic()
+        try:
+            done, error = self._transfer(key_of(number), content(number, self.size))
+        except BatchError as batch:
+            done = [not isinstance(it, Exception) for it in batch.results]
+            error = repr(batch.results[done.index(False)])
+        except (QuarryError, OSError, http.client.HTTPException) as failure:
+            done, error = [False], repr(failure)
+        return Call(time.monotonic() - began, done, error)
+
+    def _transfer(self, key: str, data: memoryview) -> tuple[list[bool], str]:
+        values = {f"{key}/{at}": data[at * VALUE_BYTES :][:VALUE_BYTES] for at in range(CALL_VALUES)}
+        match self.operation:
+            case "save":
+                self.objects.put(key, data)
+            case "load":
+                self.objects.get_into(key, self.target)
+            case "S3 put":
+                self._request("PUT", key, data)
+            case "S3 get":
+                self._request("GET", key, None)
+            case "durable put" | "cache put":
+                self.values.put_many(values)
+            case "block store":
+                outcome = self.blocks.store(list(values), list(values.values())).wait()
+                return list(outcome.ok), repr(outcome.error)
+
+        if self.target and self.target != data:
+            return [False], "the loaded bytes differ from the saved ones"
+        return [True], ""
+
+    def _request(self, method: str, key: str, body: memoryview | None) -> None:
+        with closing(http.client.HTTPConnection("quarry")) as connection:
+            connection.sock = socket.socket(socket.AF_UNIX)
+            connection.sock.connect(GATEWAY_SOCKET)
+            connection.sock.settimeout(S3_SILENCE_SECONDS)
+
+            # The timeout applies to each piece.
+            length = len(body) if body else 0
+            pieces = [body[at : at + VALUE_BYTES] for at in range(0, length, VALUE_BYTES)] if body else None
+            connection.request(method, f"/{OBJECTS}/{key}", pieces, {"Content-Length": str(length)})
+
+            reply = connection.getresponse()
+            if reply.status != 200:
+                raise http.client.HTTPException(f"status {reply.status}: {reply.read().decode()}")
+            if (received := reply.readinto(self.target)) < len(self.target):
+                raise http.client.HTTPException(f"the body ended after {received} bytes")
+
+
+# The callers of this process, by their number.
+_callers: dict[int, Caller] = {}
+
+
+def start(cell: Cell, host: int, numbers: range, is_verbose: bool) -> None:
+    enter(host)
+    logging.basicConfig(level=logging.DEBUG if is_verbose else logging.WARNING, format="%(asctime)s %(message)s")
+    _pattern(cell.call_bytes)
+    _callers.update({number: Caller(cell) for number in numbers})
+
+
+def offer(cell: Cell, began: float) -> list[Call]:
+    """Makes the calls of this process's callers, each on a thread of its own."""
+    numbers = [number for number in range(cell.calls) if number % cell.callers in _callers]
+    calls = {it: Call(cell.patience - it * cell.period, [False], "still running when the cell ended") for it in numbers}
+
+    def call(number: int) -> None:
+        calls[number] = _callers[number % cell.callers].call(number)
+
+    threads = {number: threading.Thread(target=call, args=[number], daemon=True) for number in numbers}
+    for number, thread in threads.items():
+        time.sleep(max(0, began + number * cell.period - time.monotonic()))
+        thread.start()
+    for thread in threads.values():
+        thread.join(max(0, began + cell.patience - time.monotonic()))
+    return list(calls.values())
