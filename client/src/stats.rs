@@ -82,6 +82,8 @@ pub(crate) struct Counters {
     calls: Mutex<BTreeMap<&'static str, u64>>,
     /// The end of the latest pause that a shortage of space imposed on a put.
     space_wait_end: Mutex<Option<Instant>>,
+    /// Counts the replies that say that the pages ahead of this client's are being stored.
+    pub(crate) queue_advances: AtomicU64,
     pub(crate) retries: Counter,
     pub(crate) written_bytes: Counter,
     pub(crate) writes: Counter,
@@ -109,6 +111,7 @@ impl Default for Counters {
         Self {
             calls: Mutex::default(),
             space_wait_end: Mutex::default(),
+            queue_advances: AtomicU64::new(0),
             retries: Counter::exported_as(metrics::RETRIES),
             written_bytes: Counter::exported_as(metrics::WRITTEN_BYTES),
             writes: Counter::exported_as(metrics::WRITES),

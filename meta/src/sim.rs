@@ -21,7 +21,13 @@ use crate::{
         machine::{ApplyHook, Replicated, StateMachine},
     },
     service,
-    shard::{HostedShard, read_leases, read_leases::Leased},
+    shard::{
+        HostedShard,
+        allowance::{NodeBounds, PageRequest},
+        page_queue::PageQueue,
+        read_leases,
+        read_leases::Leased,
+    },
     space::reclaimer,
 };
 use quarry_meta_state::{
@@ -33,10 +39,14 @@ use quarry_meta_state::{
         plan::{Bounds, Preference},
     },
 };
-use quarry_proto::{confirmation::Confirmation, refusal::Refusal, v1::SilencesReply};
+use quarry_proto::{
+    confirmation::Confirmation,
+    refusal::Refusal,
+    v1::{Queued, SilencesReply},
+};
 use quarry_raft::{Group, GroupId, GroupStatus, Host, LogIndex, RaftError, RaftNodeId, Timing};
 use quarry_wire::{
-    ids::{GrantId, NamespaceId, NodeId, ShardId},
+    ids::{GrantId, NamespaceId, NodeId, ShardId, SlotIndex},
     key::Key,
     units::LogTime,
 };
@@ -120,6 +130,42 @@ impl SimDetector {
     #[must_use]
     pub fn silences(&self) -> SilencesReply {
         self.0.directory.read(|state| self.0.liveness.report(state, Instant::now()))
+    }
+}
+
+/// The production queue of one shard's leader, for slabs of one page in two copies.
+pub struct SimPageQueue {
+    queue: PageQueue,
+    request: PageRequest,
+}
+
+impl SimPageQueue {
+    /// The queue of one of `shards`, before nodes whose `memory_bytes` are full of cached values.
+    #[must_use]
+    pub fn new(nodes: impl Iterator<Item = NodeId>, memory_bytes: u64, shards: u32, slot_bytes: u64) -> Self {
+        let nodes = nodes.map(|node| (node, NodeBounds::new(memory_bytes, 0, shards))).collect();
+        Self { queue: PageQueue::default(), request: PageRequest { slot_bytes, copies: 2, slots: 1, needed: 1, nodes } }
+    }
+
+    /// Waits for a turn as `GrantPages` does. `place` gets the busy nodes, and returns the grant and its holders.
+    ///
+    /// # Errors
+    /// [`Queued`] if the turn has not come by `until`.
+    pub async fn grant(
+        &self,
+        waited: Duration,
+        until: Instant,
+        place: impl FnOnce(&BTreeSet<NodeId>) -> (GrantId, Vec<NodeId>),
+    ) -> Result<(GrantId, Vec<NodeId>), Queued> {
+        let turn = self.queue.wait(&self.request, waited, until).await?;
+        let (grant, holders) = place(&turn.allotment.busy);
+        turn.record_grant(grant, holders.clone(), self.request.slot_bytes, 1);
+        Ok((grant, holders))
+    }
+
+    /// Records that the page of a grant is stored.
+    pub fn settle(&self, grant: GrantId) {
+        self.queue.settle(grant, [(SlotIndex(0), true)].into_iter());
     }
 }
 

@@ -193,8 +193,13 @@ async fn data_node_survives_mutated_requests_and_arms_no_mutated_grant() {
     let grant = Some(granted.grant.id.into());
     let confirm = v1::ConfirmRequest { grant, writer: writer.clone(), entries: vec![frame.entry.clone()] };
     send_mutants(&node, "/quarry.v1.DataNode/Confirm", &confirm, &mut seed).await;
-    let commit =
-        v1::CommitRequest { grant, writer: writer.clone(), written: vec![NODE.0], entries: vec![frame.entry.clone()] };
+    let commit = v1::CommitRequest {
+        grant,
+        writer: writer.clone(),
+        written: vec![NODE.0],
+        entries: vec![frame.entry.clone()],
+        patience_ms: 1,
+    };
     let first: v1::CommitReply = expect_reply(&node, "/quarry.v1.DataNode/Commit", &commit).await;
     assert_eq!(first.outcomes[0].code(), Outcome::Committed, "{first:?}");
     send_mutants(&node, "/quarry.v1.DataNode/Commit", &commit, &mut seed).await;
@@ -441,6 +446,8 @@ async fn mutated_durable_requests_lose_no_page() {
         by_rdma: true,
         range: Some(v1::PageRange { offset: 0, bytes: 5 }),
         released: vec![7],
+        notice_ms: 1_000,
+        received: 2,
     };
     let read = v1::ReadPageRequest { name: Some(name.clone()), options: Some(options) };
     send_mutants(node, "/quarry.v1.Journal/ReadPage", &read, seed).await;
@@ -651,7 +658,7 @@ async fn mutated_object_requests_publish_and_remove_nothing() {
         seen,
         ..Default::default()
     };
-    let grant = v1::GrantWithRequest { grant: Some(grant), copies: 1, hold_ms: 0, bulk: true };
+    let grant = v1::GrantWithRequest { grant: Some(grant), copies: 1, hold_ms: 0, bulk: true, waited_ms: Some(1) };
     send_mutants(shard, "/quarry.v1.Objects/GrantPages", &grant, seed).await;
 
     let namespace = v1::CreateNamespaceRequest {

@@ -227,7 +227,7 @@ async fn a_million_entries_are_refused_whether_they_fit_in_a_message_or_not() {
     let grant = Some(v1::GrantId { shard: SHARD, sequence: Some(v1::Ordinal { generation: 1, number: 1 << 40 }) });
     let writer = Bytes::from_static(&[1; 16]);
     let confirm = v1::ConfirmRequest { grant, writer: writer.clone(), entries: Vec::new() };
-    let commit = v1::CommitRequest { grant, writer: writer.clone(), written: vec![101], entries: Vec::new() };
+    let commit = v1::CommitRequest { grant, writer: writer.clone(), written: vec![101], ..Default::default() };
     let publish = v1::PublishRequest { grant, writer, ..Default::default() };
     let resolve = v1::ResolveRequest { shard: SHARD, namespace: 1, ..Default::default() };
     // An empty item of field `number` takes two bytes, so a million fit in one message.

@@ -118,6 +118,30 @@ async fn another_holder_takes_over_a_commit_and_a_repeat_keeps_its_pages() {
 }
 
 #[tokio::test]
+async fn a_patient_commit_keeps_its_frame_while_a_holder_is_silent() {
+    let mut cluster = start(2).await;
+    let (_client, values) = durable(&cluster, 2).await;
+    let Written { raw, granted, armed, frame } = Written::new(&cluster, &values, &pattern(0, BYTES), 30).await;
+    let request = v1::CommitRequest {
+        grant: Some(granted.grant.id.into()),
+        writer: calls::id_bytes(granted.grant.writer.0),
+        written: armed.keys().map(|node| node.0).collect(),
+        entries: vec![frame.entry],
+        patience_ms: 8_000,
+    };
+    let mut coordinator = calls::data_node(raw.address(FIRST.node())).await.unwrap();
+
+    // Without patience, the holder would be excluded after 3 s.
+    cluster.kill(SECOND, Signal::STOP).await.unwrap();
+    let resume = async {
+        tokio::time::sleep(Duration::from_secs(4)).await;
+        cluster.kill(SECOND, Signal::CONT).await.unwrap();
+    };
+    let (reply, ()) = tokio::join!(calls::reply(coordinator.commit(request)), resume);
+    assert_eq!(reply.unwrap().outcomes[0].code(), Code::Committed);
+}
+
+#[tokio::test]
 async fn a_frame_that_is_damaged_on_one_of_two_holders_is_not_acknowledged() {
     let cluster = start(2).await;
     let (_client, values) = durable(&cluster, 2).await;

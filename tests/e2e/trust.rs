@@ -367,6 +367,7 @@ async fn writer_cannot_use_another_writers_grant() {
         writer: writer.clone(),
         written: vec![node.0],
         entries: vec![v1::CommitEntry::default()],
+        patience_ms: 0,
     };
     let close = v1::CloseRequest { grant, writer: writer.clone(), drained: false };
     let refusals = [

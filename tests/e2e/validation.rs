@@ -84,6 +84,7 @@ async fn data_node_refuses_malformed_requests() {
         writer: writer.clone(),
         written,
         entries: vec![v1::CommitEntry::default(); entries],
+        patience_ms: 0,
     };
     for (request, what) in [
         (commit(vec![], 1), "no holder"),

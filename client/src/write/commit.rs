@@ -5,7 +5,8 @@
 //! `retry.rs` interprets the outcomes.
 //!
 //! A durable Commit waits for disks, and a slow disk looks like a hanging coordinator. Its attempts are therefore
-//! hedged: the next holder starts after the usual timeout, but the earlier attempt keeps running.
+//! hedged: the next holder starts after the usual timeout, but the earlier attempt keeps running. The Commit of a
+//! page also outlasts its deadline while a coordinator says that it waits for a holder, because a hung disk refuses.
 //!
 //! An *entry* of a Commit names one slot with the key, version and checksum of its value. `maybe_logged` says that an
 //! attempt without a reply may have reached the shard's log, so that the put may have taken effect.
@@ -18,16 +19,20 @@ use crate::{
         retry::{self, AttemptResult, CommitStep, Fault, Outcome},
     },
     write::{
-        commit_queue::Job,
+        commit_queue::{CommitTime, Job},
         pending::PendingPut,
         slab::{Reservation, Slab},
     },
 };
 use bytes::BytesMut;
 use futures::{StreamExt as _, stream::FuturesUnordered};
-use quarry_proto::{rpc, v1};
-use quarry_wire::{grant::Class, ids::NodeId};
-use std::{collections::VecDeque, sync::Arc, time::Duration};
+use quarry_proto::{refusal::Refusal, rpc, v1};
+use quarry_wire::{grant::Class, ids::NodeId, units::millis};
+use std::{
+    collections::VecDeque,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 use tokio::{
     sync::oneshot,
     time::{Instant, timeout, timeout_at},
@@ -35,6 +40,14 @@ use tokio::{
 
 /// Extra time for an attempt of a durable Commit: the sync in progress and its own, at 5 s each on the slowest disk.
 const SYNC_ALLOWANCE: Duration = Duration::from_secs(10);
+/// How long a page waits for a silent holder, which covers five retransmissions of TCP. A value's deadline is hard, so
+/// it turns to other holders sooner.
+const PATIENCE: Duration = Duration::from_secs(8);
+/// The patience of a Commit that has already waited.
+const PATIENCE_MIN: Duration = Duration::from_secs(3);
+
+// A coordinator waits for five sixths of an attempt. Its patience must end within that, or it would never give up.
+const _: () = assert!(6 * PATIENCE.as_secs() < 5 * SYNC_ALLOWANCE.as_secs());
 
 /// The entries for values that were written to these slots. Their keys share one allocation.
 pub(crate) fn entries<'a>(written: impl Iterator<Item = (u32, &'a PendingPut)> + Clone) -> Vec<v1::CommitEntry> {
@@ -63,33 +76,47 @@ pub(crate) async fn commit(
     reservation: Arc<Reservation>,
     entries: Vec<v1::CommitEntry>,
     written: Vec<NodeId>,
-    deadline: Instant,
+    time: CommitTime,
 ) -> Vec<AttemptResult> {
     let slab = Arc::clone(&reservation.slab);
     let count = entries.len();
     slab.record_commit(entries.iter().map(|entry| entry.slot));
-    let (sender, receiver) = oneshot::channel();
-    let job = Job { entries, written, deadline, scope: Scope::current(), sender, _reservation: reservation };
+    let (sender, mut receiver) = oneshot::channel();
+    let job = Job { entries, written, time, scope: Scope::current(), sender, _reservation: reservation };
     if slab.queue.push(job) {
         session.tasks.spawn(run(Arc::clone(session), Arc::clone(&slab)));
     }
-    match timeout_at(deadline, receiver).await {
-        Ok(Ok(results)) => results,
-        // The Commit may still be in flight.
-        Ok(Err(_)) | Err(_) => vec![AttemptResult::NoReply { fault: Fault::TimedOut, maybe_logged: true }; count],
+    loop {
+        match timeout_at(deadline_of(&slab, time), &mut receiver).await {
+            Ok(Ok(results)) => return results,
+            Err(_) if Instant::now() < deadline_of(&slab, time) => {}
+            // The Commit may still be in flight.
+            Ok(Err(_)) | Err(_) => {
+                return vec![AttemptResult::NoReply { fault: Fault::TimedOut, maybe_logged: true }; count];
+            }
+        }
+    }
+}
+
+/// The present deadline of a commit in `slab`.
+fn deadline_of(slab: &Slab, time: CommitTime) -> Instant {
+    match time.overtime.zip(slab.awaited_at()) {
+        Some((end, awaited_at)) => time.deadline.max(end.min(awaited_at + SYNC_ALLOWANCE)),
+        None => time.deadline,
     }
 }
 
 /// Drains the slab's commit queue.
 async fn run(session: Arc<Session>, slab: Arc<Slab>) {
     while let Some(mut jobs) = slab.queue.take_batch() {
-        let deadline = jobs.iter().map(|job| job.deadline).max().expect("there is a job");
+        let deadline = jobs.iter().map(|job| job.time.deadline).max().expect("there is a job");
+        let time = CommitTime { deadline, overtime: jobs.iter().filter_map(|job| job.time.overtime).max() };
         let written = std::mem::take(&mut jobs[0].written);
         let mut entries = Vec::new();
         let shares: Vec<usize> = jobs.iter_mut().map(|job| append_entries(&mut entries, &mut job.entries)).collect();
         let scope = shared_scope(&jobs);
         let began = Instant::now();
-        let mut results = scope.run(send(&session, &slab, entries, &written, deadline)).await;
+        let mut results = scope.run(send(&session, &slab, entries, &written, time)).await;
         session.counters.committing.add(began.elapsed());
         // Go in reverse, so that each job's results can be split off the end.
         for (job, share) in jobs.into_iter().zip(shares).rev() {
@@ -127,14 +154,16 @@ async fn send(
     slab: &Slab,
     entries: Vec<v1::CommitEntry>,
     written: &[NodeId],
-    deadline: Instant,
+    time: CommitTime,
 ) -> Vec<AttemptResult> {
     let count = entries.len();
-    let request = v1::CommitRequest {
+    let began = Instant::now();
+    let mut request = v1::CommitRequest {
         grant: Some(slab.grant().id.into()),
         writer: session.writer_bytes.clone(),
         written: written.iter().map(|node| node.0).collect(),
         entries,
+        patience_ms: 0,
     };
     let shard = slab.grant().id.shard.0;
     // Vary the first coordinator by grant to spread the load.
@@ -144,13 +173,21 @@ async fn send(
     loop {
         let index = first + usize::try_from(attempt).unwrap_or(0);
         let node = written[index % written.len()];
+        let deadline = deadline_of(slab, time);
+        if time.overtime.is_some() {
+            let patience = PATIENCE.saturating_sub(began.elapsed()).max(PATIENCE_MIN);
+            request.patience_ms = u32::try_from(millis(patience)).expect("a few seconds");
+        }
         let reply = match slab.grant().class {
             Class::Cache => send_to(session, node, &request, session.options.attempt_timeout, deadline).await,
-            Class::Durable => Box::pin(send_hedged(session, node, &request, deadline, &mut maybe_logged)).await,
+            Class::Durable => Box::pin(send_hedged(session, slab, node, &request, deadline, &mut maybe_logged)).await,
         };
         let fault = match reply {
             Ok(reply) => {
                 session.control.record_reply(shard, reply.applied_ms, None);
+                if reply.outcomes.iter().any(|it| it.code() == v1::commit_outcome::Code::Committed) {
+                    slab.progress.record_stored(Instant::now());
+                }
                 let outcome = |it| AttemptResult::Outcome { outcome: Outcome::of(it), maybe_logged };
                 return reply.outcomes.into_iter().map(outcome).collect();
             }
@@ -161,7 +198,7 @@ async fn send(
         let are_all_skipped = written.iter().all(|node| session.control.paths.skips(*node, Traffic::Call));
         let step = if are_all_skipped { CommitStep::Stop } else { retry::after_commit(&fault, attempt, written.len()) };
         match step {
-            CommitStep::SameSlot { after } if Instant::now() + after < deadline => {
+            CommitStep::SameSlot { after } if Instant::now() + after < deadline_of(slab, time) => {
                 if after.is_zero() {
                     session.counters.retries.add(1);
                 } else {
@@ -180,14 +217,21 @@ async fn send(
 /// fault once no attempt is running. Sets `maybe_logged` if attempts overlap.
 async fn send_hedged(
     session: &Session,
+    slab: &Slab,
     first: NodeId,
     request: &v1::CommitRequest,
     deadline: Instant,
     maybe_logged: &mut bool,
 ) -> Result<v1::CommitReply, Fault> {
     let interval = session.options.attempt_timeout;
-    let attempt =
-        |node| async move { (node, send_to(session, node, request, interval + SYNC_ALLOWANCE, deadline).await) };
+    let attempt = |node| async move {
+        let reply = send_to(session, node, request, interval + SYNC_ALLOWANCE, deadline).await;
+        if matches!(&reply, Err(Fault::Refused(refusal)) if matches!(**refusal, Refusal::NotReady(_))) {
+            slab.record_awaited();
+            session.counters.queue_advances.fetch_add(1, Ordering::Relaxed);
+        }
+        (node, reply)
+    };
     let mut idle: VecDeque<NodeId> = request.written.iter().copied().map(NodeId).filter(|it| *it != first).collect();
     let mut running = FuturesUnordered::from_iter([attempt(first)]);
     loop {

@@ -31,12 +31,20 @@ pub(crate) struct Job<R> {
     pub(crate) entries: Vec<v1::CommitEntry>,
     /// Holders on which every entry's write completed, ascending.
     pub(crate) written: Vec<NodeId>,
-    pub(crate) deadline: Instant,
+    pub(crate) time: CommitTime,
     /// The scope of the waiting call.
     pub(crate) scope: Scope,
     pub(crate) sender: oneshot::Sender<Vec<AttemptResult>>,
     /// Keeps the slab from being sealed.
     pub(crate) _reservation: R,
+}
+
+/// How long a job waits for its outcomes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct CommitTime {
+    pub(crate) deadline: Instant,
+    /// Up to when the commit of a page may outlast its deadline, as long as its holders are syncing.
+    pub(crate) overtime: Option<Instant>,
 }
 
 impl<R> CommitQueue<R> {

@@ -2,6 +2,7 @@
 //!
 //! A holder that cannot be armed is avoided for a while, and skipped if enough others remain. The shard may grant fewer
 //! slots than requested when memory is short. `journal_room.rs` handles holders that lack journal space.
+//! A request for pages may have to wait in the shard's queue, and is repeated for as long as that advances.
 
 use crate::{
     endpoints::{Direction, Endpoints},
@@ -10,6 +11,7 @@ use crate::{
     write::{
         journal_room::JournalRoom,
         pool_key::SlabPoolKey,
+        progress::PoolProgress,
         put_options::Terms,
         slab::{Armed, Granted, Slab, SlabUsage, release_grant},
         slots::SlabRequest,
@@ -25,7 +27,11 @@ use quarry_wire::{
     ids::NodeId,
     units::millis,
 };
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 use tokio::time::Instant;
 
 /// No write starts this close to the expiry of a grant. Capped at a quarter of the grant's TTL.
@@ -35,26 +41,32 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// Requests for durable memory per doubling of the pause. This keeps the pause a fraction of the time already waited.
 const POLLS_PER_DOUBLING: u32 = 4;
 
-/// The holders whose reply to Arm is outstanding. A put that times out names them.
-pub(crate) type Arming = Mutex<BTreeSet<NodeId>>;
+/// What the openings of a pool tell the puts that wait for them.
+#[derive(Debug, Default)]
+pub(crate) struct Status {
+    /// The holders whose reply to Arm is outstanding. A put that times out names them.
+    pub(crate) arming: Mutex<BTreeSet<NodeId>>,
+    pub(crate) progress: Arc<PoolProgress>,
+}
 
 /// Opens a slab of up to the requested slots. Retries shortages of memory or holders until `deadline`, and reports them to
-/// `on_shortage`.
+/// `on_shortage`, which returns whether a put still waits for the slab.
 pub(crate) async fn open(
     session: &Arc<Session>,
     endpoints: &Endpoints,
     pool_key: SlabPoolKey,
     request: SlabRequest,
     deadline: Instant,
-    arming: &Arming,
-    on_shortage: impl Fn(&PutError),
+    status: &Status,
+    on_shortage: impl Fn(&PutError) -> bool,
 ) -> Result<Arc<Slab>, PutError> {
     let mut opener = Opener {
         session,
         endpoints,
         pool_key,
         deadline,
-        arming,
+        began: Instant::now(),
+        status,
         room: JournalRoom::new(request.slots),
         request,
         attempt: 0,
@@ -63,7 +75,14 @@ pub(crate) async fn open(
         let (after, error) = match opener.try_open().await? {
             Step::Opened(slab) => return Ok(slab),
             Step::Retry(after, error) => (after, error),
+            // The waiting pages have deadlines of their own, and the request keeps its place until the last one leaves.
+            Step::Queued(error) if on_shortage(&error) && !session.is_closing() => {
+                opener.deadline = opener.deadline.max(Instant::now() + session.options.timeout);
+                continue;
+            }
+            Step::Queued(error) => return Err(error),
         };
+        let deadline = opener.deadline;
         // Only an Arm shows whether a journal has room again. An Arm that the deadline cuts short would mark its holder
         // as failed, so a durable retry needs time to spare.
         let needed = if opener.is_durable() { 2 * after } else { after };
@@ -88,7 +107,8 @@ struct Opener<'a> {
     endpoints: &'a Endpoints,
     pool_key: SlabPoolKey,
     deadline: Instant,
-    arming: &'a Arming,
+    began: Instant,
+    status: &'a Status,
     room: JournalRoom,
     request: SlabRequest,
     attempt: u32,
@@ -98,6 +118,14 @@ enum Step {
     Opened(Arc<Slab>),
     /// Retry after this pause, or report this shortage if time runs out.
     Retry(Duration, PutError),
+    /// Ask again at once, because the shard has done the waiting.
+    Queued(PutError),
+}
+
+/// A shard's answer to a request for a slab.
+enum Answer {
+    Granted(Granted),
+    Queued(v1::Queued),
 }
 
 impl Opener<'_> {
@@ -115,14 +143,15 @@ impl Opener<'_> {
         avoid.extend(self.room.full_nodes());
         let requested_at = Instant::now();
         let request = SlabRequest { slots: self.room.slots(), ..self.request };
-        match request_grant(self.session, self.pool_key, request, &avoid, self.deadline).await {
-            Ok(grant) if self.session.control.shards() != self.pool_key.shards => {
+        match request_grant(self.session, self.pool_key, request, &avoid, self.began, self.deadline).await {
+            Ok(Answer::Queued(queued)) => Ok(self.after_queued(&queued, requested_at)),
+            Ok(Answer::Granted(grant)) if self.session.control.shards() != self.pool_key.shards => {
                 // The pipeline regroups the pool's values.
                 spawn_release(self.session, grant.statement, Vec::new());
                 let refusal = Refusal::malformed("shards", self.session.control.shards(), self.pool_key.shards);
                 Err(refused(refusal))
             }
-            Ok(grant) => Ok(self.arm_all(grant, requested_at).await),
+            Ok(Answer::Granted(grant)) => Ok(self.arm_all(grant, requested_at).await),
             Err(CallError::Refused(refusal)) => self.after_refusal(*refusal, has_failed_nodes),
             // Nothing was written, so the put has definitely failed. The grant expires if it was issued.
             Err(CallError::Indeterminate { why }) => Err(PutError::Deadline { last: why }),
@@ -135,7 +164,7 @@ impl Opener<'_> {
         let session = self.session;
         let statement = &grant.statement;
         let until = self.deadline.min(Instant::now() + session.options.attempt_timeout);
-        let arming = self.arming;
+        let arming = &self.status.arming;
         let granted = &grant;
         let rails = &self.endpoints.rails;
         let slab_index = self.request.slab_index;
@@ -198,7 +227,20 @@ impl Opener<'_> {
         for holder in &armed {
             self.endpoints.retain_lane(holder.node, &holder.lane);
         }
-        Step::Opened(Slab::new(grant, armed, write_until))
+        Step::Opened(Slab::new(grant, armed, write_until, Arc::clone(&self.status.progress)))
+    }
+
+    /// Passes the progress of the shard's queue on to the waiting pages.
+    fn after_queued(&self, queued: &v1::Queued, requested_at: Instant) -> Step {
+        if let Some(at) = queued.stored_ms_ago.and_then(|ms| Instant::now().checked_sub(Duration::from_millis(ms))) {
+            self.status.progress.record_stored(at);
+            if at >= requested_at {
+                self.session.counters.queue_advances.fetch_add(1, Ordering::Relaxed);
+            }
+        }
+        let nodes: Vec<String> = queued.awaited.iter().map(|node| NodeId(*node).to_string()).collect();
+        let nodes = if nodes.is_empty() { "the data nodes".to_owned() } else { nodes.join(" and ") };
+        Step::Queued(PutError::Deadline { last: format!("waiting for {nodes} to store earlier pages") })
     }
 
     /// Decides whether to repeat a refused grant request. The shard calls a shortage *terminal* if it expects no space
@@ -246,8 +288,9 @@ async fn request_grant(
     pool_key: SlabPoolKey,
     SlabRequest { slots, needed, width, sequence, .. }: SlabRequest,
     avoid: &BTreeSet<NodeId>,
+    waits_since: Instant,
     deadline: Instant,
-) -> Result<Granted, CallError> {
+) -> Result<Answer, CallError> {
     let shard = pool_key.shard.0;
     let seen = session.control.view().read().seen();
     let make = |request| v1::GrantRequest {
@@ -269,10 +312,21 @@ async fn request_grant(
         session.control.command(shard, Duplicate::Harmless, |id| rpc::grant(&make(id)), deadline).await?
     } else {
         let Terms { copies, hold_ms, bulk, pages } = pool_key.terms;
-        let make = |request| v1::GrantWithRequest { grant: Some(make(request)), copies: copies.into(), hold_ms, bulk };
+        let waited_ms = u32::try_from(millis(waits_since.elapsed())).unwrap_or(u32::MAX);
+        let waited_ms = if pages { Some(waited_ms) } else { None };
+        let make = |request| v1::GrantWithRequest {
+            grant: Some(make(request)),
+            copies: copies.into(),
+            hold_ms,
+            bulk,
+            waited_ms,
+        };
         let call = if pages { rpc::grant_pages } else { rpc::grant_with };
         session.control.command(shard, Duplicate::Harmless, |id| call(&make(id)), deadline).await?
     };
+    if let Some(queued) = reply.queued {
+        return Ok(Answer::Queued(queued));
+    }
     session.control.record_reply(shard, reply.applied_ms, reply.changes);
     // A grant request names no keys, so the shard cannot refuse one that assumes an old shard count.
     if session.control.view().read().is_shard_count_stale() {
@@ -286,7 +340,7 @@ async fn request_grant(
             Ok(grant)
         })
         .await?;
-    Ok(Granted { statement, signed: reply.grant, is_on_demand: reply.on_demand })
+    Ok(Answer::Granted(Granted { statement, signed: reply.grant, is_on_demand: reply.on_demand }))
 }
 
 /// Checks that the grant matches the request.

@@ -1,13 +1,17 @@
-//! Writes one page of an object: a bulk durable value that is filled in place.
+//! Writes one page of an object: a bulk durable value that is filled in place, or sent from the caller's memory.
 //!
 //! A page occupies its slot only until it is journaled, so pages use a few coarse slot sizes. Objects of all lengths
 //! then share a few slab pools.
 
 use super::{
     Writer,
+    frames::LENT_BYTES_MIN,
     pending::{Payload, PendingPut},
-    pipeline::PutGroup,
+    pipeline::{PutGroup, PutPipeline},
     pool_key::SlabPoolKey,
+    progress::PageClock,
+    slab::Reservation,
+    slab_pool::{Demand, SlabPool},
 };
 use crate::{error::PutError, types::PutMode, write::put_options::Terms};
 use bytes::Bytes;
@@ -44,7 +48,20 @@ impl PageFrame {
     }
 }
 
+/// The memory from which a page is sent.
+#[derive(Debug)]
+pub(crate) enum PageMemory {
+    Frame(PageFrame),
+    /// If the caller changes these bytes after their checksum, the holders refuse the page: each verifies its own copy.
+    Lent(Key, Bytes),
+}
+
 impl Writer {
+    /// Whether sending `payload` from where it is costs less than a copy.
+    pub(crate) fn may_lend(&self, payload: &[u8]) -> bool {
+        payload.len() >= LENT_BYTES_MIN && self.endpoints.is_cheap_source(payload)
+    }
+
     /// Waits for room in the window for a page of `payload_bytes`.
     pub(crate) async fn reserve_page(
         &self,
@@ -60,24 +77,65 @@ impl Writer {
     }
 
     /// Makes one attempt to create the page, whose payload has the checksum `crc`. Zero `copies` selects the namespace's
-    /// number. A write that advances moves the `deadline`, up to the `end` of the put.
+    /// number. Waiting behind pages that advance moves the deadline of `clock`.
     pub(crate) async fn put_page(
-        self: &Arc<Self>,
+        &self,
         namespace: NamespaceId,
         copies: u8,
-        PageFrame { key, memory, payload }: PageFrame,
+        memory: PageMemory,
         crc: u32,
-        deadline: Instant,
-        end: Instant,
+        clock: &mut PageClock,
     ) -> Result<(), PutError> {
-        self.endpoints.ready(deadline).await?;
-        let pool = self.pools.get(self.page_pool(namespace, copies, &key, payload.len()));
-        let page =
-            PendingPut::new(self.versions.next(), 0, key, Payload::Placed, payload.len() as u64, PutMode::Create);
-        let group = PutGroup::new(pool, vec![PendingPut { crc: Some(crc), ..page }], Some(memory.into()));
-        let group = PutGroup { overtime: Some(end), ..group };
-        let (_, result) = self.run_groups(vec![group], deadline).await.pop().expect("one value has one outcome");
-        result.map(drop)
+        let (key, bytes, payload, placed) = match memory {
+            PageMemory::Frame(frame) => (frame.key, frame.payload.len(), Payload::Placed, Some(frame.memory.into())),
+            PageMemory::Lent(key, payload) => (key, payload.len(), Payload::Lent(payload), None),
+        };
+        self.endpoints.ready(clock.deadline).await?;
+        let pool = self.pools.get(self.page_pool(namespace, copies, &key, bytes));
+        let admitted = pool.throttle.admit_page(pool.key.slot_size.into(), pool.progress(), clock).await;
+
+        let began = Instant::now();
+        let mut demand = Demand::new(&pool, 1);
+        let reservation = self.reserve_slot(&pool, &mut demand, clock).await;
+        self.session.counters.awaiting_slab.add(began.elapsed());
+        let reservation = reservation?;
+        let slab = Arc::clone(&reservation.slab);
+
+        let page = PendingPut::new(self.versions.next(), 0, key, payload, bytes as u64, PutMode::Create);
+        let page = PendingPut { crc: Some(crc), ..page };
+        let pipeline = PutPipeline { overtime: Some(clock.end()), ..self.pipeline(&pool, clock.deadline) };
+        let result = Box::pin(pipeline.run_page(reservation, page, placed)).await;
+
+        // The wait for the slot counts, so that each of many writers has only one page in the shard's queue.
+        admitted.record(began.elapsed());
+        if result.is_err() && slab.awaited_at().is_some() {
+            // Patience with a holder must not take the time for turning to others.
+            clock.restart_once();
+        }
+        result
+    }
+
+    /// Waits for a slot for as long as the pages ahead advance.
+    async fn reserve_slot(
+        &self,
+        pool: &Arc<SlabPool>,
+        demand: &mut Demand,
+        clock: &mut PageClock,
+    ) -> Result<Reservation, PutError> {
+        let wait = clock.begin_wait();
+        loop {
+            let deadline = clock.deadline;
+            let reserved = pool.reserve(&self.pools, demand, deadline).await;
+            clock.credit(wait, pool.progress());
+            match reserved {
+                // The next attempt takes the pool of the key's new shard.
+                Err(_) if self.session.control.shards() != pool.key.shards => {
+                    return Err(PutError::Deadline { last: "the number of shards has changed".to_owned() });
+                }
+                Err(_) if (deadline..clock.deadline).contains(&Instant::now()) => {}
+                reserved => return reserved,
+            }
+        }
     }
 
     /// Creates small pages with one write per slab and copy. Returns for each whether it was created.
@@ -100,8 +158,10 @@ impl Writer {
                 PendingPut::new(self.versions.next(), index, key, Payload::Given(bytes), length, PutMode::Create);
             by_pool.entry(pool).or_default().push(page);
         }
-        let groups =
-            by_pool.into_iter().map(|(pool, pages)| PutGroup::new(self.pools.get(pool), pages, None)).collect();
+        let groups = by_pool
+            .into_iter()
+            .map(|(pool, values)| PutGroup { pool: self.pools.get(pool), values, placed: None })
+            .collect();
         for (index, result) in self.run_groups(groups, deadline).await {
             created[index] = result.is_ok();
         }

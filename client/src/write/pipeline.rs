@@ -18,6 +18,7 @@ use crate::{
     },
     write::{
         commit,
+        commit_queue::CommitTime,
         frames::{self, Frames},
         links::SHARE_BYTES_MIN,
         pending::{Payload, PendingPut},
@@ -25,6 +26,7 @@ use crate::{
         slab::{Armed, Reservation},
         slab_pool::{Demand, SlabPool, SlabPools},
         slots::max_payload,
+        throttle::Admitted,
         versions::VersionClock,
     },
 };
@@ -54,17 +56,6 @@ pub(crate) struct PutGroup {
     pub(crate) values: Vec<PendingPut>,
     /// The reserved memory of values that were filled in place: adjacent slots in value order.
     pub(crate) placed: Option<Span>,
-    pub(crate) demand: Demand,
-    /// Set if the time of writing does not count against the deadline. Nothing outlasts this instant.
-    pub(crate) overtime: Option<Instant>,
-}
-
-impl PutGroup {
-    /// Also registers the demand, so that the pool can size its next slab.
-    pub(crate) fn new(pool: Arc<SlabPool>, values: Vec<PendingPut>, placed: Option<Span>) -> Self {
-        let demand = Demand::new(&pool, values.len());
-        Self { pool, values, placed, demand, overtime: None }
-    }
 }
 
 /// The result of each value, with its index in the caller's list.
@@ -94,8 +85,10 @@ pub(crate) struct PutPipeline<'a> {
     pub(crate) pools: &'a Arc<SlabPools>,
     pub(crate) pool: &'a Arc<SlabPool>,
     pub(crate) deadline: Instant,
-    /// See [`PutGroup::overtime`].
+    /// Set if the time of writing and syncing does not count against the deadline. Nothing outlasts this instant.
     pub(crate) overtime: Option<Instant>,
+    /// Learns the time of each batch. The wait for a slab is left out: fewer puts would only make eviction slower.
+    pub(crate) admitted: Option<&'a Admitted<'a>>,
 }
 
 /// What the batches of one round share.
@@ -133,9 +126,9 @@ impl PutPipeline<'_> {
         &self,
         mut values: Vec<PendingPut>,
         mut placed: Option<Span>,
-        mut demand: Demand,
         outcomes: &mut Outcomes,
     ) -> Vec<PendingPut> {
+        let mut demand = Demand::new(self.pool, values.len());
         let mut misrouted = Vec::new();
         while !values.is_empty() {
             let failed = self.round(&mut values, &mut placed, &mut demand).await;
@@ -181,6 +174,23 @@ impl PutPipeline<'_> {
             values = retries;
         }
         misrouted
+    }
+
+    /// Writes and commits one page in its reserved slot. `placed` is its reserved memory.
+    pub(crate) async fn run_page(
+        &self,
+        reservation: Reservation,
+        mut page: PendingPut,
+        placed: Option<Span>,
+    ) -> Result<(), PutError> {
+        let round = Round::new(1, self.pool.key.slot_size as usize);
+        let builder = round.builders.try_acquire().expect("the round has no other batch");
+        self.batch(&round, builder, reservation, std::slice::from_mut(&mut page), placed).await;
+        let attempt = page.result.take().expect("a batch gives each value a result")?;
+        match self.decide(page, attempt).await {
+            Next::Done(_, result) => result.map(drop),
+            Next::Retry(..) => unreachable!("a page gets no time for a retry"),
+        }
     }
 
     /// Makes one attempt for each value, in order, and stores the result in the value. Returns the error if some values
@@ -267,6 +277,9 @@ impl PutPipeline<'_> {
         let sent = Instant::now();
         let deadline = self.overtime.map_or(self.deadline, |end| end.min(self.deadline + (sent - began)));
         self.commit(reservation, values, written, deadline).await;
+        if let Some(admitted) = self.admitted {
+            admitted.record(began.elapsed());
+        }
         if is_sample {
             self.pools.links.record(bytes as u64, sent - began, sent.elapsed());
         }
@@ -381,7 +394,7 @@ impl PutPipeline<'_> {
         }
         // Leave time to resolve the key if the Commit returns no outcome.
         let left = deadline.saturating_duration_since(Instant::now());
-        let until = deadline - left / RESOLVE_TIME_DIVISOR;
+        let time = CommitTime { deadline: deadline - left / RESOLVE_TIME_DIVISOR, overtime: self.overtime };
         let reservation = Arc::new(reservation);
         let commits = by_holders.into_iter().map(|(holders, mut parts)| {
             parts.sort_unstable_by_key(|part| part.start);
@@ -391,7 +404,7 @@ impl PutPipeline<'_> {
                 let slot = first + u32::try_from(index).expect("slot indices fit in a u32");
                 (slot, &values[index])
             }));
-            let job = commit::commit(self.session, Arc::clone(&reservation), entries, holders, until);
+            let job = commit::commit(self.session, Arc::clone(&reservation), entries, holders, time);
             async move { (parts, job.await) }
         });
         for (parts, attempts) in join_all(commits).await {

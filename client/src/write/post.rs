@@ -34,6 +34,8 @@ use tokio::time::{Instant, sleep_until};
 
 /// A holder is probed when a write stalls this long beyond its transfer time. The interval doubles up to the maximum.
 const PROBE_INTERVALS: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(1));
+/// A node may work while one of its lanes is lost, so a page's slab is probed after this long in any case.
+const SLAB_SILENCE_MAX: Duration = Duration::from_secs(2);
 /// Timeout of the probe after a failed write.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// A write is abandoned after this many consecutive probes find the node unreachable.
@@ -137,6 +139,8 @@ impl HolderWriter<'_> {
         let end = overtime.unwrap_or(until);
         let wait = if alone { Wait::spinning_until(end) } else { Wait::until(end) };
         let wait = wait.or_stalled_for(session.options.attempt_timeout.saturating_add(transfer).min(until - began));
+        // Pages wait behind each other by design, and have no budget that a late probe could cost.
+        let shared_probes = if overtime.is_some() { flow } else { None };
         let mut repeated = false;
         loop {
             let admitted = match flow {
@@ -156,7 +160,7 @@ impl HolderWriter<'_> {
                     tokio::select! {
                         biased;
                         () = slab.lost(holder.node) => Err(WriteFailure::LaneLost("detected by another write".to_owned())),
-                        why = watch(session, slab, holder, transfer, end) => Err(why),
+                        why = watch(session, slab, holder, shared_probes, transfer, end) => Err(why),
                         // Poll the write last: its internal retries can exhaust the task's scheduling budget.
                         written = write => written.map_err(WriteFailure::from),
                     }
@@ -228,18 +232,39 @@ impl HolderWriter<'_> {
 }
 
 /// Probes the holder whenever it has been quiet for too long. Returns only if the write must be abandoned.
-async fn watch(session: &Session, slab: &Slab, holder: &Armed, transfer: Duration, until: Instant) -> WriteFailure {
+///
+/// With a `flow`, the writes and probes of the node's other slabs also end a silence.
+async fn watch(
+    session: &Session,
+    slab: &Slab,
+    holder: &Armed,
+    flow: Option<&Flow>,
+    transfer: Duration,
+    until: Instant,
+) -> WriteFailure {
     let begun = Instant::now();
     let mut interval = PROBE_INTERVALS.first;
     let mut failed_probes = 0;
     loop {
         let quiet_since = slab.last_contact(holder.node).unwrap_or(begun).max(begun);
-        let probe_at = quiet_since + interval + transfer;
+        let mut probe_at = quiet_since + interval + transfer;
+        if let Some(flow) = flow
+            && failed_probes == 0
+        {
+            let contact = flow.activity.last_completion().max(flow.probes.last_completion());
+            let usual = flow.pace().map_or(Duration::ZERO, |pace| pace.per_mib);
+            let due = contact.unwrap_or(begun).max(begun) + interval + transfer + usual;
+            probe_at = probe_at.max(due.min(quiet_since + SLAB_SILENCE_MAX));
+        }
         if Instant::now() < probe_at {
             sleep_until(probe_at).await;
             continue;
         }
+
         slab.record_contact(holder.node);
+        if let Some(flow) = flow {
+            flow.probes.record();
+        }
         match probe(session, slab, holder, until).await {
             ArmStatus::Lost(why) => return WriteFailure::LaneLost(why),
             ArmStatus::Unreachable(why) => {

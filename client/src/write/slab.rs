@@ -12,7 +12,7 @@
 use crate::{
     endpoints::{Endpoints, Target},
     session::Session,
-    write::{commit_queue::CommitQueue, slots::Fill},
+    write::{commit_queue::CommitQueue, progress::PoolProgress, slots::Fill},
 };
 use futures::{FutureExt as _, future::join_all};
 use parking_lot::Mutex;
@@ -63,6 +63,7 @@ pub(crate) struct Slab {
     armed: Vec<Arc<Armed>>,
     /// No write starts after this, because the claims may expire.
     write_until: Instant,
+    pub(crate) progress: Arc<PoolProgress>,
     state: Mutex<State>,
     /// Notified when the slab is retired, and when its last reservation ends after that.
     changed: Notify,
@@ -85,6 +86,8 @@ struct State {
     unfinished: BTreeMap<NodeId, u32>,
     /// Whether each slot was named in a commit.
     is_sent: Vec<bool>,
+    /// When a coordinator last replied that it still waits for a holder.
+    awaited_at: Option<Instant>,
 }
 
 /// What a writer did with a slab. The default is a slab that it never used.
@@ -124,7 +127,12 @@ impl Drop for Reservation {
 }
 
 impl Slab {
-    pub(crate) fn new(granted: Granted, armed: Vec<Armed>, write_until: Instant) -> Arc<Self> {
+    pub(crate) fn new(
+        granted: Granted,
+        armed: Vec<Armed>,
+        write_until: Instant,
+        progress: Arc<PoolProgress>,
+    ) -> Arc<Self> {
         let state = State {
             fill: Fill::new(granted.statement.slots.0),
             outstanding: 0,
@@ -134,11 +142,13 @@ impl Slab {
             last_contact: BTreeMap::new(),
             unfinished: BTreeMap::new(),
             is_sent: vec![false; granted.statement.slots.0 as usize],
+            awaited_at: None,
         };
         Arc::new(Self {
             granted,
             armed: armed.into_iter().map(Arc::new).collect(),
             write_until,
+            progress,
             state: Mutex::new(state),
             changed: Notify::new(),
             queue: CommitQueue::new(),
@@ -243,7 +253,22 @@ impl Slab {
     pub(crate) fn finish_write(&self, node: NodeId) {
         let mut state = self.state.lock();
         *state.unfinished.get_mut(&node).expect("the write was begun") -= 1;
-        state.last_contact.insert(node, Instant::now());
+        let now = Instant::now();
+        state.last_contact.insert(node, now);
+        self.progress.record_work(now);
+    }
+
+    /// Records a coordinator's reply that it still waits for a holder. Near the grant's expiry, that promises nothing.
+    pub(crate) fn record_awaited(&self) {
+        let now = Instant::now();
+        if now < self.write_until {
+            self.state.lock().awaited_at = Some(now);
+            self.progress.record_work(now);
+        }
+    }
+
+    pub(crate) fn awaited_at(&self) -> Option<Instant> {
+        self.state.lock().awaited_at
     }
 
     /// Records that `slots` are about to be committed.
@@ -401,7 +426,12 @@ mod tests {
         let armed =
             HOLDERS.map(|node| Armed { node, lane: lane.clone(), rail: 0, provider: String::new(), key: 0, base: 0 });
         let until = Instant::now() + statement.ttl;
-        Slab::new(Granted { statement, signed: bytes::Bytes::new(), is_on_demand: false }, armed.to_vec(), until)
+        Slab::new(
+            Granted { statement, signed: bytes::Bytes::new(), is_on_demand: false },
+            armed.to_vec(),
+            until,
+            Arc::default(),
+        )
     }
 
     #[test]

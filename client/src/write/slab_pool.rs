@@ -17,8 +17,10 @@ use crate::{
         links::{Links, SHARE_BYTES_MIN},
         open,
         pool_key::SlabPoolKey,
+        progress::PoolProgress,
         slab::{Armed, Reservation, Slab},
         slots::{PoolUsage, PrefetchState, SlabRequest, slots_to_request},
+        throttle::Throttle,
     },
 };
 use futures::{
@@ -101,7 +103,8 @@ impl SlabPools {
 pub(crate) struct SlabPool {
     pub(crate) key: SlabPoolKey,
     state: Mutex<State>,
-    arming: open::Arming,
+    pub(crate) throttle: Throttle,
+    status: open::Status,
 }
 
 /// The result of opening a slab, shared by all waiters.
@@ -269,7 +272,16 @@ impl SlabPool {
             last_error: None,
             used: Instant::now(),
         };
-        Self { key, state: Mutex::new(state), arming: open::Arming::default() }
+        Self {
+            key,
+            state: Mutex::new(state),
+            throttle: Throttle::new(key.terms.pages),
+            status: open::Status::default(),
+        }
+    }
+
+    pub(crate) fn progress(&self) -> &PoolProgress {
+        &self.status.progress
     }
 
     /// A dealt write reserves all its slots at once, so its pool counts as used until the write ends.
@@ -327,19 +339,6 @@ impl SlabPool {
         demand: &mut Demand,
         deadline: Instant,
     ) -> Result<Reservation, PutError> {
-        // On timeout, return the last grant error: it explains why no slab was opened.
-        let timed_out = || {
-            let last_error = self.state.lock().last_error.clone();
-            last_error.unwrap_or_else(|| {
-                let holders: Vec<String> = self.arming.lock().iter().map(ToString::to_string).collect();
-                let cause = if holders.is_empty() {
-                    pools.session.control.leader_summary(self.key.shard.0)
-                } else {
-                    format!("it is granted, but its holder {} has not replied", holders.join(" and "))
-                };
-                PutError::Deadline { last: format!("waiting for a slab: {cause}") }
-            })
-        };
         if demand.deal.shares == 0 {
             demand.deal(pools);
         }
@@ -379,10 +378,33 @@ impl SlabPool {
                 // Another caller started that attempt, with an earlier deadline. Try again.
                 Ok(Err(Some(_))) => {}
                 Err(_) if until < deadline => {}
-                Ok(Err(None)) | Err(_) => return Err(timed_out()),
+                Ok(Err(None)) | Err(_) => return Err(self.why_no_slab(&pools.session)),
             }
             now = Instant::now();
         }
+    }
+
+    /// The error of a put that has waited for earlier ones for too long.
+    pub(crate) fn why_shed(&self, session: &Session) -> PutError {
+        let is_stuck = self.state.lock().openings.iter().any(|it| it.began.elapsed() >= OPENING_WAIT_MAX);
+        if is_stuck {
+            return self.why_no_slab(session);
+        }
+        PutError::Deadline { last: "waiting for earlier puts, which the cluster stores too slowly".to_owned() }
+    }
+
+    /// The last grant error, or else the node that has not replied.
+    fn why_no_slab(&self, session: &Session) -> PutError {
+        if let Some(error) = self.state.lock().last_error.clone() {
+            return error;
+        }
+        let holders: Vec<String> = self.status.arming.lock().iter().map(ToString::to_string).collect();
+        let cause = if holders.is_empty() {
+            session.control.leader_summary(self.key.shard.0)
+        } else {
+            format!("it is granted, but its holder {} has not replied", holders.join(" and "))
+        };
+        PutError::Deadline { last: format!("waiting for a slab: {cause}") }
     }
 
     /// Reserves from an open slab without waiting, and prefetches slabs if free slots run low.
@@ -429,7 +451,7 @@ impl SlabPool {
         let now = state.used;
         let supply = state.supply(dealer, now);
         let mut shortfall = state.shortfall(dealer, supply, demand.deal.share);
-        // The shard is short of memory, so only the slabs that a put waits for are opened.
+        // The shard is short of memory or has a queue, so only the slabs that a put waits for are opened.
         if reservation.slab.granted.is_on_demand {
             return self.open(pools, state, shortfall, now);
         }
@@ -503,8 +525,9 @@ impl SlabPool {
             if is_needed {
                 pools.release_unused();
             }
+            is_needed
         };
-        let opened = open::open(session, endpoints, self.key, request, deadline, &self.arming, on_shortage).await;
+        let opened = open::open(session, endpoints, self.key, request, deadline, &self.status, on_shortage).await;
         links.count_paths(session, &endpoints.rails);
         let mut state = self.state.lock();
         state.openings.retain(|opening| opening.sequence != request.sequence);

@@ -4,11 +4,10 @@
 //! results in the caller's order. It also drops this client's cached descriptors of the written keys.
 
 use super::{
-    frames,
     pending::{Payload, PendingPut},
     pipeline::{Outcomes, PutGroup, PutPipeline},
     pool_key::SlabPoolKey,
-    slab_pool::SlabPools,
+    slab_pool::{SlabPool, SlabPools},
     versions::VersionClock,
 };
 use crate::{
@@ -113,16 +112,18 @@ impl Writer {
             match SlabPoolKey::of(namespace, terms, &key, found, shards) {
                 Ok(pool) => {
                     let values = by_pool.entry(pool).or_insert_with(|| Vec::with_capacity(count - index));
-                    let is_lent = bytes.len() >= frames::LENT_BYTES_MIN && self.endpoints.is_cheap_source(&bytes);
-                    let payload = if is_lent { Payload::Lent(bytes) } else { Payload::Given(bytes) };
+                    let payload = if self.may_lend(&bytes) { Payload::Lent(bytes) } else { Payload::Given(bytes) };
                     values.push(PendingPut::new(version, index, key, payload, found, mode));
                 }
                 Err(error) => results[index] = Some(Err(error)),
             }
         }
         by_pool.values_mut().for_each(|values| share_checksums(values));
-        let groups =
-            by_pool.into_iter().map(|(pool_key, values)| PutGroup::new(self.pools.get(pool_key), values, None));
+        let groups = by_pool.into_iter().map(|(pool_key, values)| PutGroup {
+            pool: self.pools.get(pool_key),
+            values,
+            placed: None,
+        });
         for (index, result) in self.run(namespace, &keys, groups.collect(), deadline).await {
             results[index] = Some(result);
         }
@@ -161,7 +162,7 @@ impl Writer {
                 let version = self.versions.next();
                 values.push(PendingPut::new(version, index, key.clone(), Payload::Placed, range.len() as u64, mode));
             }
-            groups.push(PutGroup::new(self.pools.get(pool_key), values, Some(placed)));
+            groups.push(PutGroup { pool: self.pools.get(pool_key), values, placed: Some(placed) });
         }
         let keys: Vec<Key> = frames.iter().map(|(key, _)| key.clone()).collect();
         let mut results: Vec<Option<Result<Version, PutError>>> = keys.iter().map(|_| None).collect();
@@ -215,18 +216,36 @@ impl Writer {
 
     /// Writes one group. If a restore changes the shard count meanwhile, its unwritten values form new groups.
     async fn run_group(self: Arc<Self>, mut group: PutGroup, deadline: Instant) -> Outcomes {
-        let Self { session, endpoints, window, versions, pools, .. } = &*self;
+        // Values in reserved memory must not wait, because the puts ahead may need that memory. A client with a silence
+        // limit is a block client, which has a window of its own.
+        let first_pool = Arc::clone(&group.pool);
+        let mut admitted = None;
+        if group.placed.is_none() && self.session.control.paths.limits().is_none() {
+            let bytes = group.values.len() as u64 * u64::from(first_pool.key.slot_size);
+            admitted = first_pool.throttle.admit_values(bytes, first_pool.progress(), deadline).await;
+            if admitted.is_none() {
+                let error = first_pool.why_shed(&self.session);
+                return group.values.iter().map(|value| (value.index, Err(error.clone()))).collect();
+            }
+        }
+
         let mut outcomes = Outcomes::with_capacity(group.values.len());
         let mut regrouped: BTreeMap<SlabPoolKey, Vec<PendingPut>> = BTreeMap::new();
         loop {
-            let PutGroup { pool, values, placed, demand, overtime } = group;
-            let pipeline = PutPipeline { session, endpoints, window, versions, pools, pool: &pool, deadline, overtime };
-            for value in pipeline.run(values, placed, demand, &mut outcomes).await {
-                regrouped.entry(pool.key.resharded(&value.key, session.control.shards())).or_default().push(value);
+            let PutGroup { pool, values, placed } = group;
+            let pipeline = PutPipeline { admitted: admitted.as_ref(), ..self.pipeline(&pool, deadline) };
+            for value in pipeline.run(values, placed, &mut outcomes).await {
+                regrouped.entry(pool.key.resharded(&value.key, self.session.control.shards())).or_default().push(value);
             }
             let Some((pool_key, values)) = regrouped.pop_first() else { return outcomes };
-            group = PutGroup::new(pools.get(pool_key), values, None);
+            group = PutGroup { pool: self.pools.get(pool_key), values, placed: None };
         }
+    }
+
+    /// A pipeline with a hard deadline.
+    pub(super) fn pipeline<'a>(&'a self, pool: &'a Arc<SlabPool>, deadline: Instant) -> PutPipeline<'a> {
+        let Self { session, endpoints, window, versions, pools, .. } = self;
+        PutPipeline { session, endpoints, window, versions, pools, pool, deadline, overtime: None, admitted: None }
     }
 }
 

@@ -623,7 +623,7 @@ impl ClusterState {
         drop(state);
         let is_behind = request.seen.is_some_and(|seen| seen.generation < self.generation().0);
         let changes = if is_behind { Some(self.changes()) } else { None };
-        Ok(v1::GrantReply { grant: signed.into(), applied_ms, changes, on_demand: false })
+        Ok(v1::GrantReply { grant: signed.into(), applied_ms, changes, on_demand: false, queued: None })
     }
 
     /// Performs the steps of the coordinator, the confirming holders and the shard.

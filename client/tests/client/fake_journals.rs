@@ -45,6 +45,10 @@ pub(crate) enum PageFault {
     Missing,
     /// The stream hangs after its first part.
     Stalled,
+    /// Each stream continues where the reader has stopped, and breaks after one part.
+    Broken,
+    /// Likewise, with the first byte flipped.
+    BrokenAndFlipped,
     Flipped,
     Short,
     Long,
@@ -84,7 +88,7 @@ fn located(stored: &Stored, journals: &Journals) -> v1::Located {
 
 impl Durability for MetaServer {
     async fn grant_with(&self, request: Request<v1::GrantWithRequest>) -> Reply<v1::GrantReply> {
-        let v1::GrantWithRequest { grant, copies, hold_ms, bulk } = request.into_inner();
+        let v1::GrantWithRequest { grant, copies, hold_ms, bulk, .. } = request.into_inner();
         let grant = grant.unwrap();
         self.check_leader(grant.shard).await?;
         self.cluster.faults.lock().journals.terms.push((copies, hold_ms, bulk));
@@ -126,7 +130,7 @@ impl NodeServer {
         let other = &self.cluster.holders[(self.index + 1) % self.cluster.holders.len()];
         match fault {
             Some(PageFault::Missing) => return None,
-            Some(PageFault::Flipped) => payload[0] ^= 1,
+            Some(PageFault::Flipped | PageFault::BrokenAndFlipped) => payload[0] ^= 1,
             Some(PageFault::Short) => payload.truncate(payload.len() - 1),
             Some(PageFault::Long) => payload.push(0),
             Some(PageFault::UncertifiedKey) => key = &self.cluster.root,
@@ -136,7 +140,7 @@ impl NodeServer {
                 payload[0] ^= 1;
                 page.content.payload_crc = crc32c::crc32c(&payload);
             }
-            Some(PageFault::Stalled | PageFault::Unsigned) | None => {}
+            Some(PageFault::Stalled | PageFault::Broken | PageFault::Unsigned) | None => {}
         }
         let part = |chunk: &[u8]| v1::PagePart { chunk: chunk.to_vec().into(), ..Default::default() };
         let mut parts: Vec<_> = payload.chunks(CHUNK_BYTES).map(part).collect();
@@ -152,14 +156,26 @@ impl NodeServer {
 
 impl Journal for NodeServer {
     async fn read_page(&self, request: Request<v1::ReadPageRequest>) -> Reply<Stream<v1::PagePart>> {
-        let name = convert::required("name", request.into_inner().name)?.try_into()?;
+        let request = request.into_inner();
+        let name = convert::required("name", request.name)?.try_into()?;
         let fault = {
             let journals = &mut self.cluster.faults.lock().journals;
             journals.reads.push(self.holder().id.0);
             journals.page_faults.get(&self.holder().id.0).copied()
         };
         let missing = || vec![v1::PagePart { missing: true, ..Default::default() }];
-        let parts = stream::iter(self.parts(name, fault).unwrap_or_else(missing)).map(Ok);
+        let parts = self.parts(name, fault).unwrap_or_else(missing);
+        if matches!(fault, Some(PageFault::Broken | PageFault::BrokenAndFlipped)) {
+            let skipped = request.options.unwrap().received;
+            let index = usize::try_from(skipped).unwrap() / CHUNK_BYTES;
+            let mut sent = vec![Ok(v1::PagePart { chunk: parts[index].chunk.clone(), skipped, ..parts[0].clone() })];
+            if index + 1 < parts.len() {
+                sent.push(Err(tonic::Status::deadline_exceeded("broken")));
+            }
+            return Ok(Response::new(stream::iter(sent).boxed()));
+        }
+
+        let parts = stream::iter(parts).map(Ok);
         Ok(Response::new(match fault {
             Some(PageFault::Stalled) => parts.take(1).chain(stream::pending()).boxed(),
             _ => parts.boxed(),

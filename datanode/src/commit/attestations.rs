@@ -173,12 +173,13 @@ impl ConfirmResult {
 
     /// Whether the holder has neither attested nor refused.
     pub(super) const fn is_unfinished(&self) -> bool {
-        matches!(self, Self::NoReply(_) | Self::Syncing)
+        matches!(self, Self::NoReply(_) | Self::Syncing | Self::Late)
     }
 
     pub(super) fn why(&self) -> &str {
         match self {
             Self::Attested { .. } => "it refuses some entries",
+            Self::Late => "no answer yet",
             Self::Syncing => "its journal is still syncing",
             Self::Refused(why) | Self::NoReply(why) => why,
         }

@@ -168,6 +168,7 @@ impl Attestor {
                 // Refuse instead of asking for a retry. The commit then gets an outcome, and its writer turns to other
                 // holders.
                 Err(_) if self.pages.is_disk_hung() => {
+                    tracing::warn!(%grant, pages = entries.len(), "pages refused, because the disk hangs");
                     let refused = (0..entries.len()).map(|index| (index, EntryRefusal::NotJournaled)).collect();
                     Checked { attestations: Vec::new(), refused }
                 }

@@ -63,6 +63,8 @@ pub(super) struct Commit {
     pub(super) holders: BTreeSet<NodeId>,
     /// The number of holders that must sync each entry, if this node knows the grant as durable.
     quorum: Option<usize>,
+    /// How long a silent holder of a durable slab is asked again.
+    pub(super) patience: Duration,
     pub(super) deadline: Instant,
 }
 
@@ -81,6 +83,8 @@ pub(super) enum ConfirmResult {
     NoReply(String),
     /// The holder replied that its journal has not synced the pages yet.
     Syncing,
+    /// The holder has not replied, but the writer's patience with it has not ended.
+    Late,
 }
 
 /// Coordinates the commits that writers send to this node.
@@ -138,7 +142,8 @@ impl Coordinator {
             Err(refusal @ ConfirmRefusal::Writer { .. }) => return Err(refusals::untrusted(&refusal)),
             Ok(_) | Err(_) => None,
         };
-        let commit = Commit { coordinator: Arc::clone(self), grant, writer, holders, quorum, deadline };
+        let patience = Duration::from_millis(request.patience_ms.into());
+        let commit = Commit { coordinator: Arc::clone(self), grant, writer, holders, quorum, patience, deadline };
 
         let mut results: EntryResults = Vec::with_capacity(request.entries.len());
         let mut valid = Vec::with_capacity(request.entries.len());

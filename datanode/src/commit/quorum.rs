@@ -8,6 +8,9 @@
 //! A holder that is still syncing reports this, which distinguishes it from a dead one. If the commit needs that
 //! holder, the coordinator waits and finally tells the writer to retry, because the shard would record its refusal
 //! permanently. A holder whose disk hangs refuses instead.
+//!
+//! On full links or a busy host, a holder's reply may be late. The writer of a page would rather wait than send the page
+//! again, so it states its *patience*, for which a silent holder counts like a syncing one.
 
 use super::coordinator::{CONFIRM_MAX, Commit, ConfirmResult, EntryResults, IndexedEntry, not_ready};
 use futures::{FutureExt as _, future::Either};
@@ -27,6 +30,8 @@ use tracing::Instrument as _;
 const PUBLISH_SHARE: u32 = 8;
 /// The pause before a Confirm is repeated.
 const REPEAT_PAUSE: Duration = Duration::from_millis(10);
+/// A Confirm that fails later than this has met silence, and not a closed port.
+const REFUSAL_TIME_MAX: Duration = Duration::from_millis(250);
 /// Timeout of the Publish by which a late holder joins.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -64,19 +69,43 @@ impl Commit {
         (results, applied_ms)
     }
 
-    /// Requests a holder's confirmation, and repeats the request while the holder replies that it is syncing.
+    /// Requests a holder's confirmation, and repeats the request while the holder is syncing or late.
     async fn confirm_synced(self, holder: NodeId, entries: Entries) -> ConfirmResult {
-        let last = self.deadline - self.deadline.saturating_duration_since(Instant::now()) / PUBLISH_SHARE;
-        let mut confirmation = self.confirm_at(holder, &entries, Instant::now() + self.confirm_timeout()).await;
-        while matches!(confirmation, ConfirmResult::Syncing) {
+        let mut heard_at = Instant::now();
+        let last = self.deadline - self.deadline.saturating_duration_since(heard_at) / PUBLISH_SHARE;
+        let mut confirmation = self.confirm_patiently(holder, &entries, self.confirm_timeout(), heard_at).await;
+        loop {
+            let limit = match confirmation {
+                ConfirmResult::Syncing => {
+                    heard_at = Instant::now();
+                    CONFIRM_MAX
+                }
+                ConfirmResult::Late => self.patience.saturating_sub(heard_at.elapsed()).min(CONFIRM_MAX),
+                _ => return confirmation,
+            };
             let again = async {
                 sleep(REPEAT_PAUSE).await;
-                self.confirm_at(holder, &entries, Instant::now() + CONFIRM_MAX).await
+                self.confirm_patiently(holder, &entries, limit, heard_at).await
             };
-            let Ok(next) = timeout_at(last, again).await else { break };
+            let Ok(next) = timeout_at(last, again).await else { return confirmation };
             confirmation = next;
         }
-        confirmation
+    }
+
+    /// One Confirm of at most `limit`, at a holder that has been silent since `heard_at`.
+    async fn confirm_patiently(
+        &self,
+        holder: NodeId,
+        entries: &[v1::CommitEntry],
+        limit: Duration,
+        heard_at: Instant,
+    ) -> ConfirmResult {
+        let began = Instant::now();
+        let confirmation = self.confirm_at(holder, entries, began + limit).await;
+        // The connection to a process that has ended fails at once.
+        let has_timed_out =
+            matches!(confirmation, ConfirmResult::NoReply(_)) && began.elapsed() >= (limit / 2).min(REFUSAL_TIME_MAX);
+        if has_timed_out && heard_at.elapsed() < self.patience { ConfirmResult::Late } else { confirmation }
     }
 
     /// Publishes the attestation of each holder that confirms after the commit.
@@ -102,9 +131,10 @@ fn shortfalls(confirmations: &Confirmations, entries: usize, needed: usize) -> i
     (0..entries).map(move |entry| needed.saturating_sub(attested(entry))).filter(|missing| *missing > 0)
 }
 
-/// Whether an entry lacks only attestations that the syncing holders can still provide.
+/// Whether an entry lacks only attestations that the syncing or late holders can still provide.
 fn depends_on_syncing(confirmations: &Confirmations, entries: usize, needed: usize) -> bool {
-    let syncing = confirmations.values().filter(|confirmation| matches!(confirmation, ConfirmResult::Syncing)).count();
+    let syncing =
+        confirmations.values().filter(|it| matches!(it, ConfirmResult::Syncing | ConfirmResult::Late)).count();
     shortfalls(confirmations, entries, needed).any(|missing| missing <= syncing)
 }
 
@@ -132,6 +162,7 @@ mod tests {
         assert!(waits(vec![attested(&[]), ConfirmResult::Syncing]));
         assert!(waits(vec![attested(&[]), attested(&[3]), ConfirmResult::Syncing]));
         assert!(!waits(vec![attested(&[]), attested(&[]), ConfirmResult::Syncing]));
+        assert!(waits(vec![attested(&[]), ConfirmResult::Late]));
         assert!(!waits(vec![attested(&[]), dead()]));
         assert!(!waits(vec![dead(), ConfirmResult::Syncing]));
     }

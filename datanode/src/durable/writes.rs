@@ -14,6 +14,7 @@ use crate::{
 use futures::{StreamExt as _, stream};
 use quarry_wire::{
     ids::SlotIndex,
+    limits::GRANT_TTL_MAX,
     page::{Page, PageName},
 };
 use std::{sync::Arc, time::Duration};
@@ -24,8 +25,9 @@ const CHUNK_BYTES: u64 = 4 << 20;
 const CHUNKS_IN_FLIGHT_MAX: usize = 4;
 /// Larger chunks are copied on a blocking thread.
 const INLINE_BYTES_MAX: u64 = 256 << 10;
-/// How long a chunk waits for a buffer. The limit bounds the tasks that queue behind a stalled disk.
-const BUFFER_TIMEOUT: Duration = Duration::from_secs(10);
+/// A chunk waits for a buffer for as long as its grant can commit it. The limit bounds the tasks that queue behind a
+/// stalled disk.
+const BUFFER_TIMEOUT: Duration = GRANT_TTL_MAX;
 
 /// Why a chunk was not journaled.
 #[derive(Debug, thiserror::Error)]
@@ -120,7 +122,7 @@ fn copy_pages(slab: &DurableSlab, pages: Vec<Page>, mut batch: Batch) -> (Batch,
     let mut names = Vec::with_capacity(pages.len());
     for page in pages {
         let name = page.name.clone();
-        match batch.push(page, |payload| slab.copy_payload(&name, payload)) {
+        match batch.push_in_pieces(page, |offset, piece| slab.copy_payload(&name, offset, piece)) {
             Ok(()) => names.push(name),
             Err(error) => tracing::warn!(page = %name, %error, "frame not journaled"),
         }

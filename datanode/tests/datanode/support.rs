@@ -848,6 +848,7 @@ pub(crate) async fn commit_as(
         writer: Bytes::copy_from_slice(&writer(by).0),
         written: written.iter().map(|node| node.0).collect(),
         entries,
+        patience_ms: 0,
     };
     let call = |mut client: Client, request: Request<v1::CommitRequest>| async move { client.commit(request).await };
     Ok(call_within(node, message, wait, call).await?.outcomes)

@@ -16,7 +16,7 @@ use std::{
 use tokio::{sync::Notify, time::Instant};
 
 /// The time constant of the rate of grants.
-const RATE_WINDOW: Duration = Duration::from_millis(500);
+const RATE_WINDOW_MS: u64 = 500;
 
 /// The leader's eviction state for one shard.
 #[derive(Default)]
@@ -103,15 +103,17 @@ pub(crate) struct Shortages {
 
 /// An exponential moving average of bytes per second.
 #[derive(Default)]
-pub(super) struct Rate(Option<(f64, Instant)>);
+pub(super) struct Rate<const WINDOW_MS: u64 = RATE_WINDOW_MS>(Option<(f64, Instant)>);
 
-impl Rate {
+impl<const WINDOW_MS: u64> Rate<WINDOW_MS> {
+    const WINDOW: Duration = Duration::from_millis(WINDOW_MS);
+
     fn at(&self, now: Instant) -> f64 {
-        self.0.map_or(0.0, |(rate, at)| rate * (-(now - at).div_duration_f64(RATE_WINDOW)).exp())
+        self.0.map_or(0.0, |(rate, at)| rate * (-(now - at).div_duration_f64(Self::WINDOW)).exp())
     }
 
     pub(super) fn add(&mut self, bytes: u64, now: Instant) {
-        self.0 = Some((self.at(now) + bytes as f64 / RATE_WINDOW.as_secs_f64(), now));
+        self.0 = Some((self.at(now) + bytes as f64 / Self::WINDOW.as_secs_f64(), now));
     }
 
     #[expect(clippy::cast_possible_truncation, reason = "an estimate")]
@@ -126,7 +128,7 @@ mod tests {
 
     #[test]
     fn the_rate_follows_steady_grants_and_fades_without_them() {
-        let (mut rate, start) = (Rate::default(), Instant::now());
+        let (mut rate, start) = (<Rate>::default(), Instant::now());
         for step in 0..=300 {
             rate.add(1_000, start + Duration::from_millis(10 * step));
         }

@@ -5,8 +5,8 @@
 
 use super::{
     drains::Drains, eviction::Eviction, homes::Homes, loads::LoadQueue, moves::MoveState, objects::ObjectWork,
-    page_moves::PageMoves, read_leases::Horizon, reclaim::ReclaimState, slab_leases::SlabLeases, tier::TierWork,
-    tree::TreeCache,
+    page_moves::PageMoves, page_queue::PageQueue, read_leases::Horizon, reclaim::ReclaimState, slab_leases::SlabLeases,
+    tier::TierWork, tree::TreeCache,
 };
 use crate::{
     calls::refusals,
@@ -52,6 +52,7 @@ pub(crate) struct HostedShard {
     pub(crate) moves: MoveState,
     pub(crate) drains: Drains,
     pub(crate) page_moves: PageMoves,
+    pub(crate) page_queue: PageQueue,
     pub(crate) reclaim: ReclaimState,
     pub(crate) loads: LoadQueue,
     pub(crate) tier: TierWork,
@@ -75,6 +76,7 @@ impl HostedShard {
             moves: MoveState::default(),
             drains: Drains::default(),
             page_moves: PageMoves::default(),
+            page_queue: PageQueue::default(),
             reclaim: ReclaimState::default(),
             loads: LoadQueue::default(),
             tier: TierWork::default(),

@@ -9,12 +9,14 @@
 //! | `suspend` | whether a read may rely on the leader lease |
 //! | `tree` | the Merkle trees from which descriptors get their paths |
 //! | `homes` | the history from which home sets are derived |
+//! | `allowance`, `page_queue` | the pages that writers may have in flight, and the writers that wait |
 //! | `eviction`, `reclaim`, `moves` | the input to eviction, to the return of extents and to compaction |
 //! | `loads`, `disk_loads` | the values that callers want in memory, from journals and from the disk tier |
 //! | `pending_loads` | the table through which the callers of a key share one load |
 //! | `tier`, `disk_moves` | the other input to the tasks of the disk tier |
 //! | `drains`, `page_moves`, `objects` | the progress of drains, of moves between journals and of uploads |
 
+pub(crate) mod allowance;
 pub(crate) mod disk_loads;
 pub(crate) mod disk_moves;
 pub(crate) mod drains;
@@ -25,6 +27,7 @@ pub(crate) mod loads;
 mod moves;
 pub(crate) mod objects;
 mod page_moves;
+pub(crate) mod page_queue;
 mod pending_loads;
 pub(crate) mod read_leases;
 pub(crate) mod recent;

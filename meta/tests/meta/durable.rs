@@ -178,7 +178,7 @@ async fn try_grant(
     hold_ms: u64,
 ) -> Result<Grant, Refusal> {
     let grant = Some(v1::GrantRequest { slots: 1, slot_size, ..writer.grant_request(cluster, 1).await });
-    let request = v1::GrantWithRequest { grant, copies, hold_ms, bulk: true };
+    let request = v1::GrantWithRequest { grant, copies, hold_ms, bulk: true, waited_ms: None };
     let reply = cluster.call_leader(async |node: &Node| node.durability().grant_with(request.clone()).await).await?;
     Ok(convert::signed::<Grant>(&reply.grant)?.statement)
 }

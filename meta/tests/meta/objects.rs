@@ -98,7 +98,7 @@ impl Fixture {
     async fn grant(&self) -> Result<Grant, Refusal> {
         let grant =
             v1::GrantRequest { slots: 1, slot_size: PAGE_SLOT, ..self.writer.grant_request(&self.cluster, 1).await };
-        let request = v1::GrantWithRequest { grant: Some(grant), copies: 0, hold_ms: 0, bulk: true };
+        let request = v1::GrantWithRequest { grant: Some(grant), copies: 0, hold_ms: 0, bulk: true, waited_ms: None };
         let reply = self.cluster.call_leader(async |node: &Node| node.objects().grant_pages(request.clone()).await);
         Ok(convert::signed::<Grant>(&reply.await?.grant)?.statement)
     }

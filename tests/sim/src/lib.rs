@@ -19,6 +19,7 @@
 //! | `grey` | the scenario with meta nodes that cannot hear data nodes |
 //! | `partitions` | the scenario with five meta nodes and arbitrary cut links |
 //! | `objects` | the scenarios with objects and their origin |
+//! | `overload` | saves of many ranks before slow disks, without Raft |
 //! | `tier` | the scenarios with a disk tier on data nodes |
 #![cfg(feature = "sim")]
 // A simulated client awaits the meta node's and openraft's futures directly, which nest deeply.
@@ -32,6 +33,8 @@ mod eviction;
 mod grey;
 mod meta;
 mod objects;
+#[cfg(test)]
+mod overload;
 mod partitions;
 mod run;
 mod scenario;

@@ -147,7 +147,13 @@ impl Messages {
         entries: Vec<v1::CommitEntry>,
     ) -> v1::CommitRequest {
         let written = written.into_iter().map(|node| node.0).collect();
-        v1::CommitRequest { grant: Some(grant.id.into()), writer: self.writer_bytes(), written, entries, patience_ms: 0 }
+        v1::CommitRequest {
+            grant: Some(grant.id.into()),
+            writer: self.writer_bytes(),
+            written,
+            entries,
+            patience_ms: 0,
+        }
     }
 
     /// A resolve request. A zero `lease` requests none.

@@ -21,7 +21,10 @@ use crate::{
     },
     session::{calls::Scope, retry},
     shared::Shared,
-    write::page::slot_bytes,
+    write::{
+        page::{PageMemory, slot_bytes},
+        progress::PageClock,
+    },
 };
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -154,36 +157,34 @@ impl PageWriter {
 
     /// Retries until the deadline, which starts anew after any progress.
     async fn store(&self, number: u32, source: &Source, limit: TimeLimit) -> Result<(), ObjectError> {
-        let mut deadline = limit.step();
+        let mut clock = PageClock::new(limit);
         let mut crc = None;
         let mut attempts = 0;
-        let mut may_extend_deadline = true;
         let written_bytes = &self.shared.session.counters.written_bytes;
         loop {
             let written = written_bytes.read();
             let progress_count = self.progress_count.load(Ordering::Relaxed);
-            let error = match self.attempt(number, source, &mut crc, deadline, limit).await {
+            let error = match self.attempt(number, source, &mut crc, &mut clock).await {
                 Ok(()) => break,
                 Err(error) => error,
             };
             tracing::debug!(key = %self.session.key, number, %error, "page not stored");
             if self.progress_count.load(Ordering::Relaxed) != progress_count {
-                deadline = limit.step();
+                clock.restart();
             }
             let pause = retry::pause(attempts);
-            // On a congested link, no page may have finished although bytes still move. That extends the deadline, but
-            // only once, because the bytes of repeated writes are no progress.
+            // On a congested link, no page may have finished although bytes still move.
             let is_congested =
                 matches!(error, ObjectError::Put(PutError::TooFewHolders { .. })) && written_bytes.read() > written;
-            if may_extend_deadline && is_congested && Instant::now() + 2 * pause >= deadline {
-                may_extend_deadline = false;
-                deadline = limit.step();
+            if is_congested && Instant::now() + 2 * pause >= clock.deadline {
+                clock.restart_once();
             }
-            if !error.is_retryable() || Instant::now() + 2 * pause >= deadline {
+            if !error.is_retryable() || Instant::now() + 2 * pause >= clock.deadline {
                 return Err(error);
             }
             self.shared.session.control.pause(pause).await;
             attempts += 1;
+            clock.is_retry = true;
         }
         self.ledger.lock().stored(number, crc.expect("the page was filled"));
         self.stored_bytes.fetch_add(source.len() as u64, Ordering::Relaxed);
@@ -201,9 +202,9 @@ impl PageWriter {
         number: u32,
         source: &Source,
         first_crc: &mut Option<u32>,
-        deadline: Instant,
-        limit: TimeLimit,
+        clock: &mut PageClock,
     ) -> Result<(), ObjectError> {
+        let deadline = clock.deadline;
         let writer = &self.shared.writer;
         let PutSession { shards, key, version } = &self.session;
         if self.shared.session.is_closing() {
@@ -221,14 +222,22 @@ impl PageWriter {
                 return Ok(());
             }
         }
-        let frame = writer.reserve_page(key.to_key(), source.len(), deadline).await?;
-        let (frame, crc) = source.fill(frame, deadline).await?;
+        let (memory, crc) = match source {
+            Source::Memory(bytes) if writer.may_lend(bytes) => {
+                (PageMemory::Lent(key.to_key(), bytes.clone()), checksum::of(bytes))
+            }
+            Source::Memory(_) | Source::File { .. } => {
+                let frame = writer.reserve_page(key.to_key(), source.len(), deadline).await?;
+                let (frame, crc) = source.fill(frame, deadline).await?;
+                (PageMemory::Frame(frame), crc)
+            }
+        };
         if *first_crc.get_or_insert(crc) != crc {
             return Err(source::changed().into());
         }
-        match writer.put_page(shards.namespace, self.copies, frame, crc, deadline, limit.end()).await {
+        match writer.put_page(shards.namespace, self.copies, memory, crc, clock).await {
             Ok(()) => Ok(()),
-            Err(PutError::Exists { .. }) => Box::pin(self.confirm_stored(number, source, deadline)).await,
+            Err(PutError::Exists { .. }) => Box::pin(self.confirm_stored(number, source, clock.deadline)).await,
             // The shard accepts a page only while its object session is open.
             Err(PutError::CompareFailed { .. }) => Err(self.session.ended()),
             // No object exists without a publish, so this failure is definite for the user.

@@ -15,6 +15,8 @@ const STUCK: Duration = Duration::from_millis(250);
 const HELD_UP: Duration = Duration::from_secs(1);
 /// A delay of this length makes the disk hung. It exceeds 5 s, the slowest sync that commits are meant to wait for.
 const HUNG: Duration = Duration::from_secs(6);
+/// A longer delay was a stall, and says nothing about the rate of the disk.
+const DELAY_PER_MIB_MAX: Duration = Duration::from_millis(500);
 /// The verdict expires, because a node that receives no writes cannot show that it has recovered.
 const VERDICT_TTL: Duration = Duration::from_secs(10);
 
@@ -26,6 +28,10 @@ pub(crate) struct Latency {
     busy_since: Option<Duration>,
     last_was_late: bool,
     slow_until: Duration,
+    /// The bytes of the write in progress.
+    bytes: u64,
+    /// By how much the last large write was overdue, per MiB.
+    delay_per_mib: Duration,
 }
 
 impl Latency {
@@ -35,9 +41,14 @@ impl Latency {
 
     pub(crate) fn begin(&mut self, now: Duration, bytes: u64) {
         self.due = Some(now + Duration::from_nanos(bytes * NANOS_PER_BYTE));
+        self.bytes = bytes;
     }
 
     pub(crate) fn end(&mut self, now: Duration) {
+        if let Some(delay) = self.delay(now).checked_div(self.mib()) {
+            self.delay_per_mib = delay.min(DELAY_PER_MIB_MAX);
+        }
+        self.bytes = 0;
         self.slow_until = if self.is_overdue(now) { now + VERDICT_TTL } else { Duration::ZERO };
         self.last_was_late = self.due.take().is_some_and(|due| now >= due + LATE);
         self.busy_since = self.busy_since.map(|_| now);
@@ -47,8 +58,13 @@ impl Latency {
         now < self.slow_until || self.is_overdue(now) || self.delay(now) >= HELD_UP
     }
 
+    /// A slow disk gathers large writes, which may take as long per byte as the last one.
     pub(crate) fn is_hung(&self, now: Duration) -> bool {
-        self.delay(now) >= HUNG
+        self.delay(now) >= HUNG + self.delay_per_mib * self.mib()
+    }
+
+    fn mib(&self) -> u32 {
+        u32::try_from(self.bytes >> 20).unwrap_or(u32::MAX)
     }
 
     /// How long the current write is overdue, or else how long the writer has been busy without progress.
@@ -82,6 +98,15 @@ mod tests {
         assert_eq!(verdicts, [(false, false), (true, false), (true, true)]);
         latency.set_busy(None);
         assert_eq!(verdict(&latency, HUNG), (false, false));
+    }
+
+    #[test]
+    fn a_disk_that_keeps_its_low_rate_does_not_hang() {
+        let (mut latency, at) = (Latency::default(), Duration::from_secs);
+        latency.begin(at(0), 4 << 20);
+        latency.end(at(1));
+        latency.begin(at(1), 64 << 20);
+        assert_eq!([17, 24].map(|seconds| latency.is_hung(at(seconds))), [false, true]);
     }
 
     #[test]

@@ -22,7 +22,12 @@ use crate::{
         messages,
         validate::{check_not_deleted, holds_objects, request_id},
     },
-    shard::{HostedShard, homes::SharedPool, reclaim::ReclaimState},
+    shard::{
+        HostedShard,
+        allowance::{NodeBounds, PageRequest},
+        homes::SharedPool,
+        reclaim::ReclaimState,
+    },
     space::journals::{Admission, Candidates, Journals},
 };
 use quarry_meta_state::{
@@ -55,6 +60,8 @@ const QUOTA_TIMEOUT: Duration = Duration::from_secs(1);
 const REPLAN_PAUSE: Duration = Duration::from_millis(5);
 /// How long a durable grant waits for other writers to return their slabs.
 const SLAB_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long one call waits in the queue for pages.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a `cache` grant waits for eviction. A longer wait means that the victims are not cold.
 const EVICTION_TIMEOUT: Duration = Duration::from_millis(100);
 /// One of several slabs that a writer fills side by side may always take this many bytes.
@@ -64,24 +71,32 @@ const DEALT_SLAB_BYTES_MIN: u64 = 1 << 20;
 #[derive(Clone, Copy)]
 pub(crate) enum Contents {
     Values,
-    /// The pages of objects, which may fill this share of a journal before they are uploaded.
+    /// The pages of objects.
     Pages {
+        /// The share of a journal that they may fill before they are uploaded.
         unuploaded_percent: Option<u8>,
+        /// The writer's place in the queue. `None` for a writer of a release that cannot wait there.
+        waited_ms: Option<u32>,
     },
 }
 
 /// A slab to allocate.
+#[derive(Clone)]
 struct Order {
     request: GrantRequest,
     /// `None` if free memory alone decides.
     placement: Option<Placement>,
     /// See [`Preference::needed_bytes`].
     needed_bytes: u64,
+    /// The nodes that have enough pages in flight.
+    busy: BTreeSet<NodeId>,
 }
 
 impl Order {
     fn preference(&self, avoid: &BTreeSet<NodeId>) -> Preference {
-        let nodes = self.placement.as_ref().map_or_else(Vec::new, |it| it.pool.order(it.rotation, avoid));
+        let mut nodes = self.placement.as_ref().map_or_else(Vec::new, |it| it.pool.order(it.rotation, avoid));
+        // Only a preference, so that the copies stay in different zones.
+        nodes.sort_by_key(|node| self.busy.contains(node));
         Preference { nodes, needed_bytes: self.needed_bytes }
     }
 }
@@ -143,24 +158,36 @@ impl Allocator {
         let needed = if placement.is_some() || is_full_cache { request.needed_slots.min(request.slots) } else { 0 };
         let needed_bytes = u64::from(needed) * u64::from(request.slot_size);
         let advance = if policy.is_none() { self.advance(shard, &request)? } else { None };
+
+        let mut order = Order { request: grant_request.clone(), placement, needed_bytes, busy: BTreeSet::new() };
+        let mut turn = None;
         let granted = match policy {
             None => {
-                let slots = advance.map_or(grant_request.slots, |advance| slots_within(advance, &request));
-                let order = Order { request: GrantRequest { slots, ..grant_request.clone() }, placement, needed_bytes };
+                order.request.slots = advance.map_or(grant_request.slots, |advance| slots_within(advance, &request));
                 self.plan_grant(shard, &order, None, &request.avoid, deadline).await
             }
-            // Boxed, so that the future of a `cache` grant stays small.
+            // The steps are boxed, so that the future of a `cache` grant stays small.
             Some(policy) => {
-                Box::pin(async {
-                    let candidates = self.candidates(shard, &grant_request, policy, contents, deadline).await?;
-                    let unreachable = request.avoid.iter().copied().map(NodeId).collect();
-                    let admit = |count| candidates.best(count, grant_request.slots, &unreachable);
-                    let order = Order { request: grant_request.clone(), placement, needed_bytes };
-                    self.grant_durable(shard, &order, terms, policy, admit, deadline).await
-                })
-                .await
+                // Full journals refuse before the queue, because waiting there would hide the cause.
+                let candidates = Box::pin(self.candidates(shard, &grant_request, policy, contents, deadline)).await?;
+                let unreachable = request.avoid.iter().copied().map(NodeId).collect();
+                if let Contents::Pages { waited_ms: Some(waited_ms), .. } = contents {
+                    let best = candidates.best(policy.copies.into(), SlotCount(1), &unreachable);
+                    let pages = self.page_request(shard, &request, policy, &best)?;
+                    let waited = Duration::from_millis(waited_ms.into());
+                    let wait = shard.page_queue.wait(&pages, waited, wait_end(QUEUE_TIMEOUT, deadline));
+                    let allotment = match Box::pin(wait).await {
+                        Ok(own) => &turn.insert(own).allotment,
+                        Err(queued) => return Ok(v1::GrantReply { queued: Some(queued), ..Default::default() }),
+                    };
+                    order.request.slots = SlotCount(allotment.slots);
+                    order.busy.clone_from(&allotment.busy);
+                }
+                let admit = |count| candidates.best(count, order.request.slots, &unreachable);
+                Box::pin(self.grant_durable(shard, &order, terms, policy, admit, deadline)).await
             }
         };
+
         if let Err(GrantError::Memory(_) | GrantError::Quota(_)) = &granted {
             shard.moves.report_shortage(grant_request.slot_size);
         }
@@ -174,6 +201,11 @@ impl Allocator {
             _ => {}
         }
         let (grant, applied_ms) = granted.map_err(GrantError::into_refusal)?;
+        let is_scarce = turn.as_ref().is_some_and(|turn| turn.allotment.is_scarce);
+        if let Some(turn) = turn {
+            let holders = grant.holders.iter().map(|holder| holder.region.node).collect();
+            turn.record_grant(grant.id, holders, grant.slot_size.0.into(), grant.slots.0);
+        }
         shard.eviction.record_grant(&grant);
         if is_full_cache && grant.slab_bytes() < needed_bytes {
             shard.eviction.report_unmet((needed_bytes - grant.slab_bytes()) * grant.holders.len() as u64);
@@ -188,7 +220,28 @@ impl Allocator {
             grant: signed.into(),
             applied_ms,
             changes: messages::changes_since(&self.groups, request.seen),
-            on_demand: advance.is_some_and(|advance| advance.is_on_demand),
+            on_demand: is_scarce || advance.is_some_and(|advance| advance.is_on_demand),
+            queued: None,
+        })
+    }
+
+    /// Describes a request for pages on the admitted journals to the shard's queue.
+    fn page_request(
+        &self,
+        shard: &HostedShard,
+        request: &v1::GrantRequest,
+        policy: Policy,
+        admission: &Admission,
+    ) -> Result<PageRequest, Refusal> {
+        let shared = shard.homes.pool(shard.hosted.log_now()?, || self.members(&shard.hosted));
+        let members = shared.pool.nodes.iter().filter(|(node, _)| admission.nodes.contains(node));
+        let bounds = |member: &Member| NodeBounds::new(member.capacity, member.free, self.groups.shard_count());
+        Ok(PageRequest {
+            slot_bytes: request.slot_size.into(),
+            copies: policy.copies.into(),
+            slots: request.slots,
+            needed: request.needed_slots.max(1),
+            nodes: members.map(|(node, member)| (*node, bounds(member))).collect(),
         })
     }
 
@@ -282,7 +335,7 @@ impl Allocator {
         self.upgrader.ensure_durable(&shard.hosted, deadline).await?;
         let for_pages = matches!(contents, Contents::Pages { .. });
         let mut candidates = self.journals.candidates(&shard.hosted, policy, slot_size, for_pages, deadline).await?;
-        if let Contents::Pages { unuploaded_percent: Some(percent) } = contents {
+        if let Contents::Pages { unuploaded_percent: Some(percent), .. } = contents {
             self.journals.limit_unuploaded(&mut candidates, policy, percent)?;
         }
         Ok(candidates)
@@ -322,7 +375,7 @@ impl Allocator {
         deadline: Instant,
     ) -> Result<(Grant, u64), GrantError> {
         let request = GrantRequest { slots: admission.slots, ..order.request.clone() };
-        let order = Order { request: request.clone(), placement: order.placement.clone(), ..*order };
+        let order = Order { request: request.clone(), ..order.clone() };
         let excluded: Vec<u64> = self.groups.data_nodes().difference(&admission.nodes).map(|node| node.0).collect();
         let fits = |state: &Shard| {
             let bytes = request.slot_size.0.into();

@@ -37,6 +37,7 @@ pub(super) async fn seal(
         ShardCommand::Cold(ColdCommand::Seal { grant, fill, abandoned })
     };
     let done = shard.hosted.propose(command, deadline).await?;
+    shard.page_queue.seal(grant);
     match done.outcome {
         ShardOutcome::Seal(Ok(_)) => Ok(v1::SealReply { applied_ms: done.at.0 }),
         ShardOutcome::Seal(Err(SealRefusal::UnknownGrant { grant })) => {

@@ -9,7 +9,7 @@ use crate::{
     config::{MetaConfig, ObjectsConfig},
     groups::Groups,
     members::upgrade::Upgrader,
-    objects::{Keeps, Origins},
+    objects::{Keeps, Origins, stalled_keys},
     service::{
         control::{
             grant::{Allocator, Contents},
@@ -155,7 +155,8 @@ impl ObjectsService {
         caller.is_writer(convert::writer_id(&grant.writer)?, "GrantPages")?;
         let (_, policy) = self.enter(grant.shard, NamespaceId(grant.namespace), grant.seen, deadline).await?;
         let unuploaded_percent = if policy.origin.is_some() { Some(self.settings.unuploaded_percent) } else { None };
-        self.allocator.grant(grant, terms, Contents::Pages { unuploaded_percent }, deadline).await
+        let contents = Contents::Pages { unuploaded_percent, waited_ms: request.waited_ms };
+        self.allocator.grant(grant, terms, contents, deadline).await
     }
 }
 
@@ -359,7 +360,8 @@ impl Objects for ObjectsService {
     ) -> Result<Response<v1::ObjectsStatusReply>, Status> {
         let shards = async { Ok(self.groups.shards.iter().filter_map(records::status).collect()) };
         let origin_problems = self.origins.folder_problems();
-        let origin_warnings = [self.origins.store_warnings(), stalled_deletes(&self.groups)].concat();
+        let origin_warnings =
+            [stalled_keys(&self.groups), self.origins.store_warnings(), stalled_deletes(&self.groups)].concat();
         let reply = |shards| v1::ObjectsStatusReply { shards, origin_problems, origin_warnings };
         Ok(self.gate.call(shards).await?.map(reply))
     }

@@ -1,0 +1,246 @@
+//! Limits the bytes that a slab pool has in flight, so that overload makes puts wait before they have cost anything.
+//!
+//! In the queues of links and disks they would all time out together (decision 0086). The *limit* is what the pool has
+//! lately stored in its target time. Each pool has its own, so a stuck shard or a full namespace delays no other.
+//!
+//! While the pool advances, a page waits for as long as it takes, and a value is *shed* when too little of its time is
+//! left. If the pool is stuck, pages and one value finally start in spite of the limit, so that their own attempt names
+//! the cause.
+
+use super::progress::{PageClock, PoolProgress};
+use futures::poll;
+use parking_lot::Mutex;
+use std::{pin::pin, task::Poll, time::Duration};
+use tokio::{
+    sync::{Mutex as AsyncMutex, Notify},
+    time::{Instant, timeout_at},
+};
+
+/// Small, so that the first puts of many clients end in time. Quick puts double the limit each round trip.
+const LIMIT_FIRST: u64 = 4 << 20;
+/// Pages can begin with more, because they also queue at their shard.
+const PAGE_LIMIT_FIRST: u64 = 16 << 20;
+/// Fewer bytes are slow because of a latency, which waiting does not shorten.
+const LIMIT_MIN: u64 = 1 << 20;
+/// The target time of pages, and the longest of values.
+const TARGET_MAX: Duration = Duration::from_secs(2);
+/// The target time of a value is 1/N of its timeout. Every put keeps at least that part for its attempt.
+const TIMEOUT_PARTS: u32 = 8;
+
+/// A FIFO queue with an adaptive limit of bytes.
+#[derive(Debug)]
+pub(crate) struct Throttle {
+    state: Mutex<State>,
+    /// Held by the first waiting put, which keeps them in order.
+    queue: AsyncMutex<()>,
+    freed: Notify,
+}
+
+#[derive(Debug)]
+struct State {
+    limit: u64,
+    in_flight: u64,
+    /// How long a put is expected to take under this limit.
+    expected: Duration,
+    /// When the last put began.
+    began_at: Option<Instant>,
+}
+
+/// One put's share of the limit, until it is dropped.
+#[derive(Debug)]
+pub(crate) struct Admitted<'a> {
+    throttle: &'a Throttle,
+    bytes: u64,
+    /// The bytes in flight when it began, including its own.
+    queued: u64,
+    target: Duration,
+    slowest: Mutex<Option<Duration>>,
+}
+
+impl Throttle {
+    pub(crate) fn new(is_for_pages: bool) -> Self {
+        let limit = if is_for_pages { PAGE_LIMIT_FIRST } else { LIMIT_FIRST };
+        let state = Mutex::new(State { limit, in_flight: 0, expected: Duration::ZERO, began_at: None });
+        Self { state, queue: AsyncMutex::default(), freed: Notify::new() }
+    }
+
+    /// Waits until values of `bytes` may start. Returns `None` if they are shed.
+    pub(crate) async fn admit_values(
+        &self,
+        bytes: u64,
+        progress: &PoolProgress,
+        deadline: Instant,
+    ) -> Option<Admitted<'_>> {
+        let time = deadline - Instant::now();
+        let part = time / TIMEOUT_PARTS;
+        let target = part.min(TARGET_MAX);
+        let last_start = || deadline - (self.state.lock().expected * 3 / 2 + part).min(time - part);
+
+        let mut turn = pin!(self.turn(bytes, target));
+        if let Poll::Ready(admitted) = poll!(&mut turn) {
+            return Some(admitted);
+        }
+        while Instant::now() < last_start() {
+            if let Ok(admitted) = timeout_at(last_start(), &mut turn).await {
+                // The put that has just ended may have shown that the rest of the time is too short.
+                return (Instant::now() <= last_start()).then_some(admitted);
+            }
+        }
+
+        // Only one put passes a stuck pool, because it may merely be very slow.
+        let active_at = progress.last().max(self.state.lock().began_at);
+        if active_at.is_some_and(|at| at.elapsed() < time - part) { None } else { Some(self.begin(bytes, target)) }
+    }
+
+    /// Waits until a page of `bytes` may start. A repeated one has had its turn.
+    pub(crate) async fn admit_page(&self, bytes: u64, progress: &PoolProgress, clock: &mut PageClock) -> Admitted<'_> {
+        if clock.is_retry {
+            return self.begin(bytes, TARGET_MAX);
+        }
+        let wait = clock.begin_wait();
+        let needed = (clock.deadline - Instant::now()) / TIMEOUT_PARTS;
+        let mut turn = pin!(self.turn(bytes, TARGET_MAX));
+        loop {
+            let admitted = timeout_at(clock.deadline - needed, &mut turn).await;
+            clock.credit(wait, progress);
+            match admitted {
+                Ok(admitted) => return admitted,
+                Err(_) if Instant::now() >= clock.deadline - needed => return self.begin(bytes, TARGET_MAX),
+                Err(_) => {}
+            }
+        }
+    }
+
+    /// The limit is rounded to whole puts, and at least one.
+    async fn turn(&self, bytes: u64, target: Duration) -> Admitted<'_> {
+        let is_full = || {
+            let state = self.state.lock();
+            state.in_flight > 0 && state.in_flight + bytes / 2 > state.limit
+        };
+        let _first = self.queue.lock().await;
+        while is_full() {
+            self.freed.notified().await;
+        }
+        self.begin(bytes, target)
+    }
+
+    fn begin(&self, bytes: u64, target: Duration) -> Admitted<'_> {
+        let mut state = self.state.lock();
+        state.in_flight += bytes;
+        state.began_at = Some(Instant::now());
+        Admitted { throttle: self, bytes, queued: state.in_flight, target, slowest: Mutex::default() }
+    }
+}
+
+impl Admitted<'_> {
+    /// Records the time of one batch. The slowest one counts, because the put has waited for it.
+    pub(crate) fn record(&self, took: Duration) {
+        let mut slowest = self.slowest.lock();
+        *slowest = slowest.max(Some(took));
+    }
+
+    /// Adapts the limit to the time that the put took, in which the bytes ahead of it were stored too.
+    fn adapt(&self, state: &mut State, took: Duration) {
+        let fitting = u128::from(self.queued) * self.target.as_nanos() / took.as_nanos().max(1);
+        let fitting = u64::try_from(fitting).unwrap_or(u64::MAX);
+        state.limit = if took > self.target {
+            fitting.max(LIMIT_MIN)
+        } else {
+            // A quick put never lowers the limit: its time may be all latency.
+            fitting.clamp(state.limit, state.limit.saturating_add(self.bytes))
+        };
+
+        // The estimate falls slowly, because a put that starts too late wastes what it has sent.
+        let expected = took.mul_f64((state.limit.max(self.bytes) as f64 / self.queued as f64).min(1.0));
+        state.expected = expected.max((3 * state.expected + expected) / 4);
+    }
+}
+
+impl Drop for Admitted<'_> {
+    fn drop(&mut self) {
+        let took = *self.slowest.get_mut();
+        let mut state = self.throttle.state.lock();
+        if let Some(took) = took {
+            self.adapt(&mut state, took);
+        }
+        state.in_flight -= self.bytes;
+        self.throttle.freed.notify_one();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{config::options::Options, limits::TimeLimit};
+    use futures::future::join_all;
+    use tokio::time::sleep;
+
+    const MIB: u64 = 1 << 20;
+    const TIMEOUT: Duration = Duration::from_secs(10);
+
+    /// A pool before a disk of 10 MiB/s, which also writes what its writers have given up.
+    struct Pool {
+        throttle: Throttle,
+        progress: PoolProgress,
+        disk: AsyncMutex<()>,
+    }
+
+    impl Pool {
+        fn new() -> Self {
+            Self { throttle: Throttle::new(false), progress: PoolProgress::default(), disk: AsyncMutex::default() }
+        }
+
+        async fn store(&self, admitted: Admitted<'_>) {
+            let began = Instant::now();
+            let _disk = self.disk.lock().await;
+            sleep(Duration::from_millis(100 * admitted.bytes / MIB)).await;
+            self.progress.record_stored(Instant::now());
+            admitted.record(began.elapsed());
+        }
+    }
+
+    fn clock() -> PageClock {
+        PageClock::new(TimeLimit::new(&Options::default(), Some(TIMEOUT)))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn excess_values_are_shed_and_all_others_end_in_time() {
+        let pool = Pool::new();
+        // 160 MiB/s for 20 s.
+        let put = async |number: u64| {
+            sleep(Duration::from_micros(6250 * number)).await;
+            let deadline = Instant::now() + TIMEOUT;
+            pool.store(pool.throttle.admit_values(MIB, &pool.progress, deadline).await?).await;
+            Some(Instant::now() <= deadline)
+        };
+        let in_time: Vec<bool> = join_all((0..3200).map(put)).await.into_iter().flatten().collect();
+        assert!(in_time.len() >= 250, "{}", in_time.len());
+        assert_eq!(in_time.iter().filter(|it| !**it).count(), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn pages_wait_beyond_their_timeout_while_the_pool_advances() {
+        let (pool, began) = (Pool::new(), Instant::now());
+        let put = async |_| {
+            let mut clock = clock();
+            pool.store(pool.throttle.admit_page(4 * MIB, &pool.progress, &mut clock).await).await;
+            assert!(Instant::now() + TIMEOUT / 2 < clock.deadline);
+        };
+        join_all((0..150).map(put)).await;
+        assert_eq!(began.elapsed().as_secs(), 60);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn pages_and_one_value_behind_a_stuck_put_start_before_their_deadline() {
+        let (pool, mut clock) = (Pool::new(), clock());
+        let deadline = clock.deadline;
+        let _stuck = pool.throttle.begin(LIMIT_FIRST, TARGET_MAX);
+        let (value, second, _page) = tokio::join!(
+            biased;
+            pool.throttle.admit_values(MIB, &pool.progress, deadline),
+            pool.throttle.admit_values(MIB, &pool.progress, deadline),
+            pool.throttle.admit_page(MIB, &pool.progress, &mut clock),
+        );
+        assert!(value.is_some() && second.is_none() && Instant::now() < deadline && clock.deadline == deadline);
+    }
+}

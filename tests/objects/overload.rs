@@ -1,0 +1,56 @@
+//! Saves that offer more than the disks can store (*Overload only delays*). strace slows the disks.
+
+use crate::{
+    rig::{FIRST, Rig, SECOND, Setup},
+    site::{PAGE, PATIENCE, content},
+    store::Backend,
+};
+use futures::future::join_all;
+use quarry_client::{ObjectOptions, Options, UploadMode};
+use quarry_tests::{Member, strace::Strace};
+use std::time::Duration;
+use tokio::time::timeout;
+
+async fn delay_syncs(rig: &Rig, node: Member, delay: &str) -> Strace {
+    let arguments = ["-e", "trace=fdatasync", "-e", &format!("inject=fdatasync:delay_enter={delay}")];
+    Strace::attach(rig.cluster.pid(node).unwrap(), &rig.cluster.dir().join("trace"), &arguments).await
+}
+
+#[tokio::test]
+async fn ranks_wait_beyond_their_timeout_for_a_slow_disk_and_send_each_copy_once() {
+    // The memory holds a third of the save.
+    let change =
+        |spec: &mut quarry_tests::LocalSpec| (spec.region_bytes, spec.node_silence_ms) = (vec![64 << 20], 120_000);
+    let rig = Setup { change, ..Setup::default() }.start().await;
+    let site = rig.site(Backend::Folder).await;
+    let bytes = content("rank", 4 * PAGE);
+    let ranks = join_all((0..12).map(|_| rig.cluster.client_with(Options::default()))).await;
+    let _strace = delay_syncs(&rig, FIRST, "750ms").await;
+
+    let saves = ranks.iter().enumerate().map(async |(rank, client)| {
+        let objects = client.objects(&site.objects.info().name).await.unwrap();
+        let objects = objects.with_options(ObjectOptions::new().upload(UploadMode::Manual));
+        objects.put(format!("rank-{rank}").as_str(), bytes.clone()).await.unwrap();
+        client.stats().fabric_written_bytes
+    });
+    let sent: u64 = join_all(saves).await.into_iter().sum();
+
+    let per_byte = sent as f64 / (ranks.len() * bytes.len()) as f64;
+    assert!(per_byte <= 2.3, "{per_byte} bytes per byte");
+    rig.wait_for_pages(2 * 4 * 12).await;
+}
+
+#[tokio::test]
+async fn a_save_still_fails_when_a_disk_that_it_needs_hangs() {
+    let rig = Setup::default().start().await;
+    let site = rig.site(Backend::Folder).await;
+    let client = rig.cluster.client_with(Options { timeout: Duration::from_secs(4), ..Options::default() }).await;
+    let objects = client.objects(&site.objects.info().name).await.unwrap();
+    let _strace = delay_syncs(&rig, SECOND, "600s").await;
+
+    // The pages must not keep each other waiting with their repeated writes.
+    let put = timeout(PATIENCE / 2, objects.put("stuck", content("stuck", 20 * PAGE))).await;
+    let error = put.expect("the put ends").unwrap_err();
+    eprintln!("{error}");
+    assert!(error.is_retryable(), "{error:?}");
+}
