@@ -11,6 +11,7 @@
 use super::{
     BlockError, BlockKey,
     breaker::Breaker,
+    congestion::Congestion,
     pieces::PIECE_VALUES,
     stall,
     window::{FAST_DIVISOR, Window},
@@ -31,7 +32,7 @@ use std::{
 use tokio::time::Instant;
 
 /// A transfer proceeds in slices of at most this size. Each has its own budget, so size alone fails no transfer.
-const SLICE_KIB: usize = 32 << 10;
+pub(super) const SLICE_KIB: usize = 32 << 10;
 /// A part counts as at least this size, which limits a slice to 1,024 parts.
 const PART_KIB_MIN: usize = 32;
 /// Data in flight per direction, until the path has proved fast. The client's `window_bytes` is the most.
@@ -77,6 +78,7 @@ pub(super) struct Guard {
     stores: Breaker,
     load_window: Window,
     store_window: Window,
+    pub(super) congestion: Congestion,
     /// For the steps of stores that move no blocks. Lookups have their own window, because a request waits for them.
     pub(super) inspections: Window,
     /// By [`Route`], whether the last large slice was fast.
@@ -96,6 +98,7 @@ impl Guard {
             stores: Breaker::new(None, STORE_PROBE_PAUSE),
             load_window: Window::new("transfers", window_kib.clone(), budget),
             store_window: Window::new("transfers", window_kib, budget),
+            congestion: Congestion::new(budget),
             inspections: Window::fixed("stores", PIECE_VALUES, budget),
             is_fast: Default::default(),
         }
@@ -170,6 +173,11 @@ impl Guard {
             let Some(result) = running.next().await else { return };
             goes_on &= on_result(result);
         }
+    }
+
+    /// The one-sided operations of the client that have failed so far.
+    pub(super) fn failed_transfers(&self) -> u64 {
+        self.client.shared().session.counters.failures.read()
     }
 
     /// Whether a value has a copy on a node that is not silent.

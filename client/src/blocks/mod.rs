@@ -25,11 +25,13 @@
 //! ```
 
 // `layout` maps blocks to values, and `index` finds those at the `leaders`. `lookup` (with `search`), `load`, `store` and
-// `clear` run the jobs, in `pieces`, and `guard` (with `window`, `stall` and `breaker`) limits their time. `locks` holds
-// each `hit`, `late_pins` pins the leased ones, and `keeper` renews the pins. `uses` tells eviction the order of a prompt.
+// `clear` run the jobs, in `pieces`, and `guard` (with `window`, `congestion`, `stall` and `breaker`) limits their time.
+// `locks` holds each `hit`, `late_pins` pins the leased ones, and `keeper` renews the pins. `uses` tells eviction the order
+// of a prompt.
 mod breaker;
 mod clear;
 mod client;
+mod congestion;
 mod error;
 mod guard;
 mod heads;

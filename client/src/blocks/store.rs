@@ -16,7 +16,7 @@ use super::{
 use crate::{GetError, Key, Namespace, PutError, PutItem, PutMode, Version, read::resolve::cache::Resolved};
 use bytes::Bytes;
 use quarry_wire::manifest::Manifest;
-use std::sync::Arc;
+use std::{collections::VecDeque, sync::Arc};
 use tokio::time::Instant;
 
 /// A job of up to this size opens its slabs while it checks its heads. They stay unused if its blocks exist.
@@ -67,6 +67,7 @@ pub(super) async fn store(
 ) -> Outcome {
     let namespace = &index.namespace;
     let mut outcome = Outcome::misses(blocks.len());
+    let Some(_turn) = outcome.check(guard.congestion.turn().await) else { return outcome };
     let keys: Vec<Key> = blocks.iter().map(|(key, _)| key.0.clone()).collect();
     let blocks: Vec<Option<Values>> = blocks
         .into_iter()
@@ -214,20 +215,52 @@ async fn write(
 ) -> Vec<Written> {
     let count = values.len();
     let mut written = Vec::new();
+    let mut rest = VecDeque::from(values);
+    while !rest.is_empty() {
+        // On congested links, the time of each slice decides the size of the next.
+        let length = guard.congestion.slice_kib().map_or(rest.len(), |kib| leading_within(&rest, kib << 10));
+        if !write_slices(guard, namespace, rest.drain(..length).collect(), &mut written, outcome).await {
+            break;
+        }
+    }
+    written.resize(count, Written::No);
+    written
+}
+
+/// The number of leading values that have at most `bytes` together, but at least one.
+fn leading_within(values: &VecDeque<(PutItem, Version)>, bytes: usize) -> usize {
+    let mut total = 0;
+    let fitting = values.iter().take_while(|(item, _)| {
+        total += item.bytes.len();
+        total <= bytes
+    });
+    fitting.count().max(1)
+}
+
+/// Appends the results of `values` to `written`. Returns whether all slices have succeeded.
+async fn write_slices(
+    guard: &Guard,
+    namespace: &Namespace,
+    values: Vec<(PutItem, Version)>,
+    written: &mut Vec<Written>,
+    outcome: &mut Outcome,
+) -> bool {
     let put = |slice| write_slice(guard, namespace, slice);
     let slices = slices(values, |(item, _)| item.bytes.len());
     let mut lengths = Vec::from_iter(slices.iter().map(|slice| slice.parts.len())).into_iter();
+    let mut has_succeeded = true;
     let record = |result: Result<(Vec<Written>, Option<BlockError>), BlockError>| {
         let length = lengths.next().expect("each slice has one result");
         let (results, failure) = result.unwrap_or_else(|error| (vec![Written::No; length], Some(error)));
         written.extend(results);
-        let Some(failure) = failure else { return true };
-        outcome.fail(failure);
-        false
+        if let Some(failure) = failure {
+            outcome.fail(failure);
+            has_succeeded = false;
+        }
+        has_succeeded
     };
     guard.run_slices(Route::Store, slices, put, record).await;
-    written.resize(count, Written::No);
-    written
+    has_succeeded
 }
 
 /// Returns one result per value, and the first error.
@@ -237,6 +270,8 @@ async fn write_slice(
     values: Vec<(PutItem, Version)>,
 ) -> Transferred<(Vec<Written>, Option<BlockError>)> {
     let began = Instant::now();
+    let failed_before = guard.failed_transfers();
+    let kib = values.iter().map(|(item, _)| item.bytes.len()).sum::<usize>() >> 10;
     let results = namespace.put_versions(values).await;
     let partly = results.iter().any(Result::is_ok);
 
@@ -255,6 +290,12 @@ async fn write_slice(
                 state
             }
         });
+    }
+
+    if failure.is_none() {
+        guard.congestion.record_success(kib, began.elapsed());
+    } else if guard.failed_transfers() > failed_before {
+        guard.congestion.record_failure(began.elapsed());
     }
     Transferred { is_complete: failure.is_none(), result: (written, failure) }
 }

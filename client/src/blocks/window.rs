@@ -12,7 +12,7 @@ use tokio::{
 };
 
 /// The longest wait for room, in budgets.
-const QUEUE_BUDGETS: u32 = 10;
+pub(super) const QUEUE_BUDGETS: u32 = 10;
 /// A transfer is fast if it takes less than this fraction of its budget.
 pub(super) const FAST_DIVISOR: u32 = 4;
 
