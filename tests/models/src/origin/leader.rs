@@ -64,6 +64,10 @@ pub(super) enum Step {
     Head,
     TakeLease,
     Send,
+    /// The origin sends its throttling reply, and has not carried the request out.
+    Throttled,
+    /// It sends that reply although it has.
+    AppliedAndThrottled,
     GiveBack,
     Report,
     /// A persist asks for another HEAD for an object that is expired or in conflict.
@@ -111,6 +115,13 @@ impl Leader<'_> {
                 self.shard.take_lease(rules, self.index, request).map(|()| Task::Leased(request))
             }
             (Step::Send, Task::Leased(request)) => self.send(request),
+            (Step::Throttled, Task::Leased(request)) => {
+                if rules.has(Mutant::StoreActsAfterThrottling) {
+                    self.store.delay(request);
+                }
+                Some(Task::Answered(request))
+            }
+            (Step::AppliedAndThrottled, Task::Leased(request)) => self.send(request).map(|_| Task::Answered(request)),
             (Step::GiveBack, Task::Answered(request)) => {
                 self.shard.give_back(rules, self.index);
                 Some(if let Request::Commit { life, .. } | Request::Put { life, .. } = request {

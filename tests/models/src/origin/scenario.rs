@@ -26,6 +26,8 @@ pub(super) struct Scenario {
     pub(super) has_successors: bool,
     /// A leader may upload by one request, with or without a HEAD before it.
     pub(super) has_singles: bool,
+    /// The origin may throttle a request, and the leader then gives its lease back.
+    pub(super) has_throttling: bool,
     pub(super) mutant: Option<Mutant>,
 }
 
@@ -96,4 +98,6 @@ pub(super) enum Mutant {
     ReplacedUploadCountsForSuccessor,
     DeleteForgetsReplacedUpload,
     FailedReplacedUploadBlocks,
+    /// Breaks the assumption of decision 0088.
+    StoreActsAfterThrottling,
 }

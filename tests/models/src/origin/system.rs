@@ -182,6 +182,11 @@ impl Model for Scenario {
                 .extend((0..LEADERS).flat_map(|index| [PlanSingle, BeginSingle].map(|it| Action::Leader(index, it))));
             actions.extend((1..=self.lives).flat_map(|life| (0..life).map(move |it| Action::LatePut(life, it))));
         }
+        if self.has_throttling {
+            for step in [Throttled, AppliedAndThrottled] {
+                actions.extend((0..LEADERS).map(|index| Action::Leader(index, step)));
+            }
+        }
         let rechecks =
             (0..LEADERS).flat_map(|index| [HeadUploaded, ReportVanished].map(|it| Action::Leader(index, it)));
         let rechecks: Vec<Action> = rechecks.chain([Action::Evict]).collect();

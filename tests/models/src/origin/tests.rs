@@ -25,6 +25,7 @@ const AZURE: Scenario = Scenario {
     has_overwrites: false,
     has_successors: false,
     has_singles: false,
+    has_throttling: false,
     mutant: None,
 };
 const S3: Scenario = Scenario { backend: Backend::S3, ..AZURE };
@@ -205,6 +206,15 @@ fn a_single_request_is_replicated_first_and_holds_a_tombstone_until_its_reply_or
             Scenario { backend, lives: if is_long_form() { 2 } else { 1 }, uploads: 1, strangers: &[], ..single },
             &[],
         );
+    }
+}
+
+#[test]
+fn a_throttled_request_needs_no_lease_unless_the_store_acts_after_its_reply() {
+    let single = Scenario { has_singles: true, has_overwrites: true, uploads: 0, ..S3 };
+    let scenarios = if is_long_form() { vec![single, AZURE, S3] } else { vec![single] };
+    for scenario in scenarios {
+        verify(Scenario { has_throttling: true, ..scenario }, &[(StoreActsAfterThrottling, RESURRECTED)]);
     }
 }
 
