@@ -4,7 +4,10 @@
 #![warn(missing_docs)]
 
 mod client;
+mod passing;
 mod server;
+
+pub use passing::{REJECTIONS, SERVER_ERRORS};
 
 use client::{Reply, encode};
 use server::{Port, Server};

@@ -1,7 +1,7 @@
 //! Gives the credential library its environment, files, commands, HTTP and cryptography.
 
-use super::{Delivery, Response, Transport};
-use crate::{OriginError, Settings};
+use super::{Delivery, Response, Transport, codes::classify};
+use crate::{FailureKind, OriginError, Settings};
 use bytes::Bytes;
 use reqsign_core::{
     CommandExecute, CommandOutput, Context, Env, Error, FileRead, HttpSend, Result, crypto::CryptoProvider,
@@ -68,9 +68,13 @@ impl HttpSend for Host {
         // The library would quote the body of a failure, so it gets only the status and the error code.
         let mut reply = Response::new(reply, Duration::ZERO).await;
         if !reply.status().is_success() {
-            let message = format!("{host} answered {} {}", reply.status().as_u16(), reply.code);
-            let is_transient = reply.status().is_server_error() || reply.status() == 429;
-            return Err(Error::credential_invalid(message.trim_end()).set_retryable(is_transient));
+            let status = reply.status().as_u16();
+            let message = format!("{host} answered {status} {}", reply.code);
+            // Azure's metadata service answers 410 while it is being updated.
+            if status == 410 || classify(status, &reply.code).0 == FailureKind::Unavailable {
+                return Err(Error::rate_limited(message.trim_end()).set_retryable(true));
+            }
+            return Err(Error::credential_invalid(message.trim_end()).set_retryable(false));
         }
         Ok(http::Response::new(reply.bytes().await.map_err(transient)?))
     }

@@ -1,12 +1,14 @@
 //! What the S3 and Azure origins share: HTTP, XML and the surroundings of the credential library.
 
 mod chain;
+mod codes;
 mod context;
 mod listing;
 pub(crate) mod metadata;
 mod reply;
 mod request;
 mod skew;
+mod tls;
 mod transport;
 mod xml;
 

@@ -1,7 +1,13 @@
-//! Reads replies and classifies failures. A message names the status and the error code but never quotes the body,
+//! Reads replies, and their outcomes. A message names the status and the error code but never quotes the body,
 //! which can repeat a signature or a token.
 
-use super::{Element, SKEW_MAX, Skew, malformed, transport::causes, unquoted};
+use super::{
+    Element, SKEW_MAX, Skew,
+    codes::{classify, is_throttling},
+    malformed,
+    transport::causes,
+    unquoted,
+};
 use crate::{Change, FailureKind, OriginError, OriginTime, Stored, common::uploaded_as};
 use bytes::{Bytes, BytesMut};
 use http::{StatusCode, response::Parts};
@@ -44,13 +50,16 @@ impl Response {
     }
 
     pub(crate) fn note_error(&mut self, document: &Element) {
-        let is_word = |text: &&str| {
-            (1..=64).contains(&text.len()) && text.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'-')
+        // STS wraps the error in another element.
+        let document = document.child("Error").unwrap_or(document);
+        let word = |header, name, marks: &[u8]| {
+            let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || marks.contains(&byte);
+            let is_word = |text: &&str| (1..=64).contains(&text.len()) && text.bytes().all(is_allowed);
+            [self.header(header), document.get(name)].into_iter().find(is_word).map(str::to_owned)
         };
-        let word =
-            |header, name| [self.header(header), document.get(name)].into_iter().find(is_word).map(str::to_owned);
-        let code = word("x-ms-error-code", "Code");
-        let region = word("x-amz-bucket-region", "Region");
+        let code = word("x-ms-error-code", "Code", b"-._");
+        // The region becomes one label of a host name.
+        let region = word("x-amz-bucket-region", "Region", b"-");
         self.code = code.unwrap_or_default();
         self.region = region.unwrap_or_default();
     }
@@ -192,33 +201,12 @@ impl Response {
             (412, _) | (_, "BlobAlreadyExists" | "PreconditionFailed") => Change::ConditionFailed,
             // The signature has expired, so the credentials are not at fault.
             (403, _) if is_late => Change::Failed(crate::common::too_late()),
+            // Decision 0088 assumes that a store does not act after it has throttled a request. A 503 without such a code
+            // may come from a proxy that has passed the request on.
+            (200 | 503 | 509, code) if is_throttling(code) => Change::Failed(self.error(origin)),
             // These replies leave open whether the request took effect.
             (..=299 | 408 | 500.., _) => Change::Unanswered(self.error(origin)),
             _ => Change::Failed(self.error(origin)),
         }
-    }
-}
-
-/// The kind of a failure, and the advice to append to its message.
-fn classify(status: u16, code: &str) -> (FailureKind, &'static str) {
-    use FailureKind::{Denied, NoContainer, PartsMissing, Refused, Unavailable};
-    match (status, code) {
-        (_, "NoSuchBucket" | "ContainerNotFound" | "ContainerBeingDeleted") => {
-            (NoContainer, ": create the bucket or container, or correct its name")
-        }
-        (_, "NoSuchUpload" | "InvalidPart" | "InvalidBlockList") => (PartsMissing, ": the staged parts are gone"),
-        (_, "RequestTimeTooSkewed") => (Unavailable, ": check the data node's clock"),
-        (_, "BadDigest" | "IncompleteBody" | "RequestTimeout" | "ConditionalRequestConflict" | "OperationAborted") => {
-            (Unavailable, "")
-        }
-        (_, "InvalidObjectState" | "BlobArchived") => (Refused, ": the object is archived"),
-        (_, "InvalidBlobOrBlock") => (Refused, ": another program may have staged blocks under this name"),
-        (401 | 403, _) | (_, "ExpiredToken" | "InvalidToken" | "InvalidAuthenticationInfo") => {
-            (Denied, ": check the data node's credentials and their rights")
-        }
-        (501, _) => (Refused, ": the store lacks a feature that Quarry needs"),
-        (200 | 408 | 429 | 500.., _) => (Unavailable, ""),
-        (300..=399, _) | (404, "") => (Refused, ": check the endpoint"),
-        _ => (Refused, ""),
     }
 }

@@ -1,6 +1,6 @@
 //! The HTTP client. It follows no redirect, and never repeats a commit, a delete or a part.
 
-use super::{Response, Skew};
+use super::{Response, Skew, tls};
 use crate::{Change, FailureKind, OriginError, Settings, common::CheckedPart};
 use bytes::Bytes;
 use futures::{TryFutureExt as _, future::BoxFuture, stream};
@@ -24,11 +24,10 @@ use hyper_util::{
     rt::{TokioExecutor, TokioIo, TokioTimer},
 };
 use parking_lot::Mutex;
-use rustls::{ClientConfig, RootCertStore};
 use std::{
     error::Error,
-    path::{Path, PathBuf},
-    sync::Arc,
+    path::PathBuf,
+    sync::{Arc, OnceLock},
     task::{Context, Poll},
     time::Duration,
 };
@@ -46,6 +45,7 @@ type BoxError = Box<dyn Error + Send + Sync>;
 #[derive(Debug)]
 pub(crate) struct Transport {
     settings: Settings,
+    default_ca_bundle: OnceLock<PathBuf>,
     clients: OnceCell<Clients>,
     skew: Mutex<Skew>,
 }
@@ -92,7 +92,17 @@ impl From<NoReply> for Change {
 
 impl Transport {
     pub(crate) fn new(settings: &Settings) -> Arc<Self> {
-        Arc::new(Self { settings: settings.clone(), clients: OnceCell::new(), skew: Mutex::default() })
+        Arc::new(Self {
+            settings: settings.clone(),
+            default_ca_bundle: OnceLock::new(),
+            clients: OnceCell::new(),
+            skew: Mutex::default(),
+        })
+    }
+
+    /// Names the file that stands in for an unset `AWS_CA_BUNDLE`. It has no effect after the first request.
+    pub(crate) fn set_default_ca_bundle(&self, path: &str) {
+        self.default_ca_bundle.get_or_init(|| path.into());
     }
 
     /// The skew that the origin's last reply showed.
@@ -151,7 +161,7 @@ impl Transport {
     }
 
     async fn clients(&self) -> Result<&Clients, OriginError> {
-        self.clients.get_or_try_init(|| connect_with(&self.settings)).await
+        self.clients.get_or_try_init(|| connect_with(&self.settings, self.default_ca_bundle.get().cloned())).await
     }
 }
 
@@ -180,13 +190,11 @@ pub(super) fn causes(error: &(dyn Error + 'static)) -> String {
     chain.map(ToString::to_string).collect::<Vec<_>>().join(": ")
 }
 
-async fn connect_with(settings: &Settings) -> Result<Clients, OriginError> {
+async fn connect_with(settings: &Settings, default_ca_bundle: Option<PathBuf>) -> Result<Clients, OriginError> {
     let file = settings.variable(&["SSL_CERT_FILE"]).map(PathBuf::from);
-    let extra = settings.variable(&["AWS_CA_BUNDLE"]).map(PathBuf::from);
-    let roots = spawn_blocking(move || roots(file.as_deref(), extra.as_deref())).await;
-    let roots = roots.map_err(|_| FailureKind::Unavailable.because("the data node is stopping"))??;
-    let tls = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
-    let tls = tls.with_safe_default_protocol_versions().expect("ring supports them");
+    let extra = settings.variable(&["AWS_CA_BUNDLE"]).map(PathBuf::from).or(default_ca_bundle);
+    let tls = spawn_blocking(move || tls::config(file.as_deref(), extra.as_deref())).await;
+    let tls = tls.map_err(|_| FailureKind::Unavailable.because("the data node is stopping"))??;
 
     let mut tcp = HttpConnector::new();
     tcp.enforce_http(false);
@@ -197,26 +205,10 @@ async fn connect_with(settings: &Settings) -> Result<Clients, OriginError> {
     let proxies = Matcher::builder().https(variable(&["HTTPS_PROXY", "https_proxy"]));
     let proxies = Arc::new(proxies.no(variable(&["NO_PROXY", "no_proxy"])).build());
 
-    let tls = tls.with_root_certificates(roots).with_no_client_auth();
     let connector = HttpsConnector::from((Connector { tcp, proxies }, tls));
     let mut builder = Client::builder(TokioExecutor::new());
     let pooled = builder.pool_timer(TokioTimer::new()).pool_idle_timeout(IDLE_TIMEOUT).build(connector.clone());
     Ok(Clients { pooled, fresh: builder.pool_max_idle_per_host(0).build(connector) })
-}
-
-/// The system's root certificates or those in `file`, and those in `extra`.
-fn roots(file: Option<&Path>, extra: Option<&Path>) -> Result<RootCertStore, OriginError> {
-    let mut roots = RootCertStore::empty();
-    if file.is_none() {
-        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-    }
-    for path in file.into_iter().chain(extra) {
-        let found = rustls_native_certs::load_certs_from_paths(Some(path), None);
-        if roots.add_parsable_certificates(found.certs).0 == 0 {
-            return Err(FailureKind::Refused.because(format!("cannot read root certificates from {}", path.display())));
-        }
-    }
-    Ok(roots)
 }
 
 /// Opens a TCP connection, for HTTPS through the proxy if there is one.

@@ -1,18 +1,16 @@
-//! Finds a bucket's endpoint, region and credentials, and signs requests.
+//! Signs and sends the requests for one bucket, and follows changes of its region and of the keys.
 
+use super::{credentials, place::Place};
 use crate::{
     FailureKind, OriginError, OriginTime, Settings,
-    cloud::{Chain, Delivery, NoReply, Request, Response, Transport, context, credential_error, endpoint},
+    cloud::{Delivery, NoReply, Request, Response, Transport, context, credential_error},
     common::{CheckedPart, too_late},
 };
 use bytes::Bytes;
 use http::{Method, request::Parts};
 use parking_lot::Mutex;
-use reqsign_aws_v4::{
-    AssumeRoleWithWebIdentityCredentialProvider, Credential, DefaultCredentialProvider, ECSCredentialProvider,
-    IMDSv2CredentialProvider, ProcessCredentialProvider, RequestSigner, SharedConfig,
-};
-use reqsign_core::{Context, ProvideCredential, Signer, time::Timestamp};
+use reqsign_aws_v4::{Credential, RequestSigner};
+use reqsign_core::{Context, Signer, time::Timestamp};
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
 
@@ -42,12 +40,6 @@ struct Signing {
     reloaded_at: Option<Instant>,
 }
 
-#[derive(Clone, Debug)]
-struct Place {
-    endpoint: Option<String>,
-    region: String,
-}
-
 /// What a request was signed with.
 struct Signed {
     region: String,
@@ -58,15 +50,8 @@ impl Client {
     pub(super) fn new(bucket: &str, settings: &Settings) -> Self {
         let transport = Transport::new(settings);
         let context = context(settings, &transport);
-        let mut chain = Chain::new("set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY or AWS_PROFILE, or give it a role");
-        let profile = DefaultCredentialProvider::builder().no_web_identity().no_process().no_ecs().no_imds();
-        chain.push("the AWS profile", profile.build());
-        chain.push("the web identity", AssumeRoleWithWebIdentityCredentialProvider::default());
-        chain.push("credential_process", ConfiguredProcess);
-        chain.push("the container's role", ECSCredentialProvider::default());
-        chain.push_guess("the instance's role", IMDSv2CredentialProvider::default());
         // Each request replaces the region.
-        let signer = Signer::new(context.clone(), chain, RequestSigner::new("s3", ""));
+        let signer = Signer::new(context.clone(), credentials::chain(), RequestSigner::new("s3", ""));
         let signing = Mutex::new(Signing { signer, reloaded_at: None });
         Self { bucket: bucket.to_owned(), context, transport, signing, place: Mutex::new(None) }
     }
@@ -144,8 +129,13 @@ impl Client {
     /// Reloads the keys or adopts the bucket's region if `reply` calls for it. It then fails, because a repeat of the
     /// request may succeed. Any other reply is returned.
     async fn adapt_to_refusal(&self, signed: &Signed, reply: Response) -> Result<Response, OriginError> {
-        if reply.is_denied() && self.has_replaced(&signed.credential).await {
+        // The library renews credentials by the expiry that they state. Keys state none, and a token can end early.
+        let may_be_stale = signed.credential.expires_in.is_none() || reply.code == "ExpiredToken";
+        if reply.is_denied() && may_be_stale && self.has_replaced(&signed.credential).await {
             return Err(FailureKind::Unavailable.because("the origin refused keys that have since been replaced"));
+        }
+        if reply.code == "ExpiredToken" && signed.credential.expires_in.is_some() {
+            return Err(FailureKind::Unavailable.because(reply.error("the origin").why));
         }
         let used = signed.region.as_str();
         if !matches!(reply.status().as_u16(), 301 | 307 | 400) || reply.region.is_empty() || reply.region == used {
@@ -157,11 +147,8 @@ impl Client {
         Err(FailureKind::Unavailable.because(format!("the bucket is in the region {}, not {used}", reply.region)))
     }
 
-    /// Reads the source of refused keys again. The library renews only credentials that state their expiry.
+    /// Reads the source of refused keys again.
     async fn has_replaced(&self, refused: &Credential) -> bool {
-        if refused.expires_in.is_some() {
-            return false;
-        }
         let signer = {
             let mut signing = self.signing.lock();
             if signing.reloaded_at.is_none_or(|at| at.elapsed() >= RELOAD_INTERVAL) {
@@ -175,52 +162,16 @@ impl Client {
         signer.credential_for(None).await.is_ok_and(|now| keys(&now) != keys(refused))
     }
 
-    async fn place(&self) -> Result<Place, OriginError> {
+    pub(super) async fn place(&self) -> Result<Place, OriginError> {
         if let Some(place) = self.place.lock().clone() {
             return Ok(place);
         }
-        check_profile(&self.context).await?;
-        let profile = SharedConfig::new().load(&self.context).await.map_err(|error| credential_error(&error))?;
-        let custom = self.context.env_var("AWS_ENDPOINT_URL_S3").or_else(|| profile.endpoint_url().map(str::to_owned));
-        let endpoint = custom.map(|text| endpoint(&text, "AWS_ENDPOINT_URL_S3 or AWS_ENDPOINT_URL")).transpose()?;
-        let region = profile.region().unwrap_or("us-east-1").to_owned();
-        if !region.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte)) {
-            return Err(FailureKind::Refused.because("AWS_REGION must be a name such as eu-west-1"));
+        let place = Place::find(&self.context).await?;
+        if let Some(path) = &place.ca_bundle {
+            self.transport.set_default_ca_bundle(path);
         }
-        Ok(self.place.lock().get_or_insert(Place { endpoint, region }).clone())
+        Ok(self.place.lock().get_or_insert(place).clone())
     }
-}
-
-impl Place {
-    fn bucket_url(&self, bucket: &str) -> String {
-        let region = &self.region;
-        let domain = if region.starts_with("cn-") { "amazonaws.com.cn" } else { "amazonaws.com" };
-        // S3's certificate covers a bucket's host only if the name is one label.
-        let is_label = bucket.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'));
-        match &self.endpoint {
-            Some(endpoint) => format!("{endpoint}/{bucket}"),
-            None if is_label => format!("https://{bucket}.s3.{region}.{domain}"),
-            None => format!("https://s3.{region}.{domain}/{bucket}"),
-        }
-    }
-}
-
-/// Fails if `AWS_PROFILE` names no profile. The library would treat it as empty, and use another identity and endpoint.
-async fn check_profile(context: &Context) -> Result<(), OriginError> {
-    let Some(name) = context.env_var("AWS_PROFILE").filter(|name| name != "default") else { return Ok(()) };
-    let config = context.env_var("AWS_CONFIG_FILE").unwrap_or_else(|| "~/.aws/config".to_owned());
-    let keys = context.env_var("AWS_SHARED_CREDENTIALS_FILE").unwrap_or_else(|| "~/.aws/credentials".to_owned());
-    for (path, section) in [(&config, format!("profile {name}")), (&keys, name.clone())] {
-        let Some(path) = context.expand_home_dir(path) else { continue };
-        let bytes = context.file_read(&path).await.unwrap_or_default();
-        let text = String::from_utf8_lossy(&bytes);
-        let mut sections = text.lines().filter_map(|line| line.trim_start().strip_prefix('[')?.split_once(']'));
-        if sections.any(|(found, _)| found.trim() == section) {
-            return Ok(());
-        }
-    }
-    let why = format!("AWS_PROFILE is {name}, but the data node finds no such profile in {config} or {keys}");
-    Err(FailureKind::Denied.because(why))
 }
 
 /// The time at which a presigned request expires.
@@ -228,34 +179,4 @@ fn signature_end(head: &Parts) -> Option<OriginTime> {
     let field = |name| head.uri.query()?.split('&').find_map(|pair| pair.strip_prefix(name));
     let signed = u64::try_from(field("X-Amz-Date=")?.parse::<Timestamp>().ok()?.as_second()).ok()?;
     Some(OriginTime((signed + field("X-Amz-Expires=")?.parse::<u64>().ok()?) * 1_000))
-}
-
-/// The library's provider fails if the profile has no `credential_process`. This one then yields nothing.
-#[derive(Debug)]
-struct ConfiguredProcess;
-
-impl ProvideCredential for ConfiguredProcess {
-    type Credential = Credential;
-
-    async fn provide_credential(&self, context: &Context) -> reqsign_core::Result<Option<Credential>> {
-        match SharedConfig::new().load(context).await?.get("credential_process") {
-            Some(command) => ProcessCredentialProvider::new().with_command(command).provide_credential(context).await,
-            None => Ok(None),
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_bucket_has_its_own_host_only_at_aws_and_without_dots() {
-        let url = |endpoint: Option<&str>, region: &str, bucket| {
-            Place { endpoint: endpoint.map(str::to_owned), region: region.to_owned() }.bucket_url(bucket)
-        };
-        assert_eq!(url(None, "eu-west-1", "saved"), "https://saved.s3.eu-west-1.amazonaws.com");
-        assert_eq!(url(None, "cn-north-1", "my.saved"), "https://s3.cn-north-1.amazonaws.com.cn/my.saved");
-        assert_eq!(url(Some("http://store:9000"), "auto", "saved"), "http://store:9000/saved");
-    }
 }

@@ -48,6 +48,12 @@ pub(crate) struct S3 {
 
 impl S3 {
     pub(crate) fn new(url: &OriginUrl, settings: &Settings) -> Result<Self, OriginError> {
+        // Amazon reserves these suffixes for directory buckets and their access points.
+        if ["--x-s3", "--xa-s3"].iter().any(|suffix| url.container().ends_with(suffix)) {
+            return Err(FailureKind::Refused.because(format!(
+                "{url} is a directory bucket of S3 Express, which cannot list keys in order; use a general purpose bucket"
+            )));
+        }
         let client = Client::new(url.container(), settings);
         let encryption = Encryption::new(settings)?;
         Ok(Self { name: url.to_string(), prefix: url.prefix().to_owned(), client: Arc::new(client), encryption })
@@ -191,6 +197,7 @@ impl Origin for S3 {
 
     fn check_create_once(&self) -> Reply<'_, bool> {
         Box::pin(async move {
+            self.client.place().await?.check_has_conditions()?;
             let hidden = Self { prefix: format!("{}.quarry/", self.prefix), ..self.clone() };
             Ok(self.client.is_amazon().await || creates_once(&hidden).await?)
         })

@@ -2,7 +2,7 @@
 
 use crate::{
     fixture::{CONTAINER, Object, head, key, now, open, passes_check, variables},
-    scripted::{Scripted, failure, reply},
+    scripted::{Scripted, assumed, failure, reply},
 };
 use parking_lot::Mutex;
 use quarry_origin::{Change, FailureKind, OriginTime};
@@ -23,11 +23,7 @@ async fn aws_credentials_come_from_a_profile_a_process_a_web_identity_or_the_ins
     fs::write(path(".aws/config"), format!("[profile tool]\ncredential_process = /bin/cat {}\n", path("out"))).unwrap();
     fs::write(path("out"), r#"{"Version":1,"AccessKeyId":"PROCESS","SecretAccessKey":"s"}"#).unwrap();
     fs::write(path("token"), "token").unwrap();
-    let assumed = "<AssumeRoleWithWebIdentityResponse><AssumeRoleWithWebIdentityResult><Credentials>\
-        <AccessKeyId>WEB</AccessKeyId><SecretAccessKey>s</SecretAccessKey><SessionToken>t</SessionToken>\
-        <Expiration>2099-01-01T00:00:00Z</Expiration></Credentials></AssumeRoleWithWebIdentityResult>\
-        </AssumeRoleWithWebIdentityResponse>";
-    let sts = Scripted::start(&[reply(200, "", assumed)]).await;
+    let sts = Scripted::start(&[assumed("AssumeRoleWithWebIdentity", "WEB", 3600)]).await;
     let role = r#"{"Code":"Success","AccessKeyId":"INSTANCE","SecretAccessKey":"s","Token":"t",
         "Expiration":"2099-01-01T00:00:00Z"}"#;
     let instance = Scripted::start(&["token", "role", role].map(|body| reply(200, "", body))).await;
@@ -47,7 +43,7 @@ async fn aws_credentials_come_from_a_profile_a_process_a_web_identity_or_the_ins
         ]);
         let origin = &*open("s3://saved", [common, variables(more)].concat());
         assert_eq!((head(origin, "key").await, head(origin, "key").await), (None, None));
-        assert!(store.requests().iter().all(|request| request.contains(&format!("Credential={id}/"))), "{id}");
+        assert!(store.requests().iter().all(|request| request.contains(&format!("Credential={id}"))), "{id}");
     }
     assert_eq!((sts.requests().len(), instance.requests().len()), (1, 3));
 }

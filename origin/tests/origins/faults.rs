@@ -5,6 +5,7 @@ use crate::{
     scripted::{Scripted, failure, reply, with_dying_connection},
 };
 use quarry_origin::{Change, FailureKind, ListRequest, Origin, OriginTime, Revision};
+use quarry_origin_emulators::{REJECTIONS, SERVER_ERRORS};
 use reqsign_core::{hash::base64_encode, time::Timestamp};
 use std::{sync::Arc, time::Duration};
 
@@ -55,7 +56,7 @@ async fn a_commit_or_delete_is_sent_once_and_is_unanswered_unless_it_was_refused
         for (answer, expected) in [
             (String::new(), "Unanswered"),
             (failure(500, "InternalError"), "Unanswered"),
-            (failure(503, "ServerBusy"), "Unanswered"),
+            (failure(503, "ServerBusy"), "Failed Unavailable"),
             (reply(504, "", "<html>"), "Unanswered"),
             (failure(429, "TooManyRequests"), "Failed Unavailable"),
             (failure(403, "AccessDenied"), "Failed Denied"),
@@ -75,10 +76,49 @@ async fn a_commit_or_delete_is_sent_once_and_is_unanswered_unless_it_was_refused
 }
 
 #[tokio::test]
+async fn every_error_that_the_sdks_retry_is_an_outage_for_every_request() {
+    let object = Object::new("key", "bytes");
+    let (upload, name) = (&object.upload, &object.upload.key);
+    for url in ["s3://saved", "az://account/saved"] {
+        let (origin, server) = scripted(url, &[found()]).await;
+        for error @ &(status, code) in REJECTIONS.iter().chain(SERVER_ERRORS) {
+            // Azure's code is in a header too, because the reply to a HEAD has no body.
+            let is_s3 = url.starts_with("s3");
+            let answer =
+                if is_s3 { failure(status, code) } else { reply(status, &format!("x-ms-error-code: {code}\r\n"), "") };
+            server.set_replies(&if is_s3 { vec![found(), answer] } else { vec![answer] });
+            let changes = [
+                origin.delete(name, Revision { etag: "e", version_id: None }, in_a_minute()).await,
+                commit(&*origin, in_a_minute()).await,
+                origin.put(upload, object.bytes.clone(), in_a_minute()).await.change,
+            ];
+            let expected = if REJECTIONS.contains(error) { "Failed Unavailable" } else { "Unanswered" };
+            assert_eq!(changes.each_ref().map(outcome), [expected; 3], "{url}: {error:?}");
+
+            let mut errors = vec![
+                origin.head(name).await.unwrap_err(),
+                origin.read(name, "e", 0..1).await.unwrap_err(),
+                origin.list(ListRequest { prefix: "", after: "", resume: None, limit: 1 }).await.unwrap_err(),
+                origin.check_writable().await.unwrap_err(),
+                origin.staged(upload).await.unwrap_err(),
+                origin.stage(upload, object.part(0)).await.unwrap_err(),
+            ];
+            if is_s3 {
+                errors.push(origin.begin(upload).await.unwrap_err());
+                errors.push(origin.abort(upload).await.unwrap_err());
+                errors.push(origin.check_create_once().await.unwrap_err());
+            }
+            assert!(errors.iter().all(|it| it.kind == FailureKind::Unavailable && it.why.contains(code)), "{errors:?}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn the_status_200_of_an_s3_commit_does_not_decide_its_outcome() {
     for (answer, expected) in [
         (reply(200, "", &format!("<?xml version=\"1.0\"?>\n   \n{COMPLETED}")), "Done"),
         (failure(200, "InternalError"), "Unanswered"),
+        (failure(200, "SlowDown"), "Failed Unavailable"),
         (failure(200, "PreconditionFailed"), "ConditionFailed"),
         (reply(200, "", "   "), "Unanswered"),
         (reply(200, "", COMPLETED).replace("Result/>", ""), "Unanswered"),

@@ -8,4 +8,6 @@ mod credentials;
 mod faults;
 mod fixture;
 mod folder;
+mod profiles;
+mod renewals;
 mod scripted;

@@ -1,7 +1,8 @@
 //! A server on loopback that gives prepared replies, for the failures and services that no emulator has.
 
 use parking_lot::Mutex;
-use std::{io, sync::Arc};
+use reqsign_core::time::Timestamp;
+use std::{io, sync::Arc, time::Duration};
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader},
     net::{TcpListener, TcpStream},
@@ -13,6 +14,7 @@ const KEEP_ALIVE: &str = "connection: keep-alive";
 pub(crate) struct Scripted {
     pub(crate) url: String,
     requests: Arc<Mutex<Vec<String>>>,
+    replies: Arc<Mutex<Vec<String>>>,
     task: JoinHandle<()>,
 }
 
@@ -22,11 +24,13 @@ impl Scripted {
     pub(crate) async fn start(replies: &[String]) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let url = format!("http://{}", listener.local_addr().expect("it is bound"));
-        let (replies, requests) = (replies.to_vec(), Arc::new(Mutex::new(Vec::new())));
+        let (replies, requests) = (Arc::new(Mutex::new(replies.to_vec())), Arc::new(Mutex::new(Vec::new())));
         let seen = Arc::clone(&requests);
+        let script = Arc::clone(&replies);
         let task = tokio::spawn(async move {
             while let Ok((mut stream, _)) = listener.accept().await {
                 let Ok(request) = read_request(&mut stream).await else { continue };
+                let replies = script.lock().clone();
                 let index = seen.lock().len().min(replies.len() - 1);
                 seen.lock().push(request);
                 let _ = stream.write_all(replies[index].as_bytes()).await;
@@ -35,7 +39,13 @@ impl Scripted {
                 }
             }
         });
-        Self { url, requests, task }
+        Self { url, requests, replies, task }
+    }
+
+    /// Starts anew with other replies, and forgets the requests so far.
+    pub(crate) fn set_replies(&self, replies: &[String]) {
+        *self.replies.lock() = replies.to_vec();
+        self.requests.lock().clear();
     }
 
     /// The heads and bodies so far.
@@ -66,6 +76,16 @@ pub(crate) fn reply(status: u16, headers: &str, body: &str) -> String {
 
 pub(crate) fn failure(status: u16, code: &str) -> String {
     reply(status, "", &format!("<Error><Code>{code}</Code><Message>the request had a PRIVATE</Message></Error>"))
+}
+
+/// The reply of STS to `action`, with keys whose ID starts with `id` and that last `seconds`.
+pub(crate) fn assumed(action: &str, id: &str, seconds: u64) -> String {
+    let end = (Timestamp::now() + Duration::from_secs(seconds)).format_rfc3339_zulu();
+    let keys = format!(
+        "<Credentials><AccessKeyId>{id:0<16}</AccessKeyId><SecretAccessKey>s</SecretAccessKey>\
+         <SessionToken>t</SessionToken><Expiration>{end}</Expiration></Credentials>"
+    );
+    reply(200, "", &format!("<{action}Response><{action}Result>{keys}</{action}Result></{action}Response>"))
 }
 
 /// Makes a reply leave a connection in the client's pool that fails the next request.
