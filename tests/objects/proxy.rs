@@ -10,7 +10,7 @@ use http_body_util::{BodyExt as _, Full};
 use hyper::{body::Incoming, service::service_fn};
 use hyper_util::rt::TokioIo;
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     error::Error,
     net::SocketAddr,
     sync::{Arc, Mutex},
@@ -20,7 +20,7 @@ use tokio::{
     net::{TcpListener, TcpStream},
     runtime::{Builder, Runtime},
     sync::oneshot,
-    time::timeout,
+    time::{Instant, timeout},
 };
 
 const LATENCY: Duration = Duration::from_millis(100);
@@ -28,7 +28,7 @@ const LATENCY: Duration = Duration::from_millis(100);
 type Fault = Box<dyn Error + Send + Sync>;
 
 /// The kind of a request, on Azure or S3.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Step {
     Look,
     Read,
@@ -42,6 +42,9 @@ pub(crate) enum Step {
 }
 
 impl Step {
+    pub(crate) const ALL: [Self; 8] =
+        [Self::Look, Self::Read, Self::List, Self::Begin, Self::Stage, Self::Commit, Self::Abort, Self::Delete];
+
     fn of(request: &Request<Bytes>) -> Self {
         let query: Vec<&str> = request.uri().query().unwrap_or_default().split('&').collect();
         let has = |wanted: &str| query.iter().any(|it| *it == wanted || it.split('=').next() == Some(wanted));
@@ -61,6 +64,38 @@ impl Step {
     }
 }
 
+/// Errors for the requests of one container. For each kind and path, the first request fails, and so do those that
+/// follow it within `duration`.
+pub(crate) struct Injection {
+    steps: Vec<Step>,
+    /// Statuses and codes, which take turns.
+    errors: Vec<(u16, &'static str)>,
+    duration: Duration,
+    began: BTreeMap<(Step, String), Instant>,
+}
+
+impl Injection {
+    pub(crate) fn new(steps: &[Step], errors: &[(u16, &'static str)], duration: Duration) -> Self {
+        Self { steps: steps.to_vec(), errors: errors.to_vec(), duration, began: BTreeMap::new() }
+    }
+
+    fn reply_to(&mut self, step: Step, path: &str) -> Option<Response<Bytes>> {
+        let request = (step, path.to_owned());
+        if !self.steps.contains(&step) || self.began.get(&request).is_some_and(|at| at.elapsed() >= self.duration) {
+            return None;
+        }
+        self.began.entry(request).or_insert_with(Instant::now);
+        let (status, code) = self.errors[0];
+        self.errors.rotate_left(1);
+        Some(error_reply(status, code))
+    }
+}
+
+fn error_reply(status: u16, code: &str) -> Response<Bytes> {
+    let body = format!("<Error><Code>{code}</Code></Error>");
+    Response::builder().status(status).header("x-ms-error-code", code).body(body.into()).unwrap()
+}
+
 /// The proxy has its own runtime, so that tests can share it.
 pub(crate) struct Proxy {
     address: SocketAddr,
@@ -76,6 +111,8 @@ struct Rules {
     unconditional: BTreeSet<String>,
     /// The containers whose requests take [`LATENCY`] longer.
     distant: BTreeSet<String>,
+    /// By container.
+    injections: BTreeMap<String, Injection>,
     traps: Vec<(Step, String, oneshot::Sender<Held>)>,
     /// The kind and path of every request so far.
     seen: Vec<(Step, String)>,
@@ -102,6 +139,16 @@ impl Proxy {
         } else {
             down.remove(container);
         }
+    }
+
+    pub(crate) fn inject(&self, container: &str, injection: Injection) {
+        self.rules.lock().unwrap().injections.insert(container.to_owned(), injection);
+    }
+
+    /// Returns the kinds of request that have failed.
+    pub(crate) fn end_injection(&self, container: &str) -> BTreeSet<Step> {
+        let injection = self.rules.lock().unwrap().injections.remove(container).unwrap();
+        injection.began.into_keys().map(|(step, _)| step).collect()
     }
 
     pub(crate) fn add_latency(&self, container: &str) {
@@ -160,6 +207,11 @@ impl Held {
         self.reply = None;
     }
 
+    /// Sends the sender an error.
+    pub(crate) fn fail(self, status: u16, code: &str) {
+        self.reply.unwrap().send(error_reply(status, code)).unwrap();
+    }
+
     /// Delivers the request, and keeps the reply from its sender.
     pub(crate) async fn deliver(&self) -> StatusCode {
         forward(self.emulator, self.request.clone()).await.unwrap().status()
@@ -205,6 +257,9 @@ async fn handle(
         rules.seen.push((step, path.clone()));
         if path.split('/').any(|segment| rules.down.contains(segment)) {
             return Ok(Response::builder().status(StatusCode::SERVICE_UNAVAILABLE).body(Full::default())?);
+        }
+        if let Some(error) = path.split('/').find_map(|it| rules.injections.get_mut(it)?.reply_to(step, &path)) {
+            return Ok(error.map(Full::new));
         }
         if path.split('/').any(|segment| rules.unconditional.contains(segment)) {
             request.headers_mut().remove(IF_NONE_MATCH);

@@ -1,7 +1,7 @@
 //! The origins as a stranger sees them, without Quarry's code.
 
 use crate::{
-    proxy::{self, Proxy, Step, Trap},
+    proxy::{self, Injection, Proxy, Step, Trap},
     site::PATIENCE,
 };
 use bytes::Bytes;
@@ -10,6 +10,7 @@ use quarry_client::OriginUrl;
 use quarry_origin_emulators::{AZURE_ACCOUNT, AZURE_SAS, Emulator, Environment, Kind};
 use quarry_tests::{cluster::fresh_name, eventually};
 use std::{
+    collections::BTreeSet,
     fs, io,
     path::{Path, PathBuf},
     sync::{Arc, RwLock, Weak},
@@ -150,6 +151,15 @@ impl Store {
     /// Makes the proxy answer every request for this container with a 503, or stop doing so.
     pub(crate) fn set_down(&self, is_down: bool) {
         self.cloud().proxy.set_down(&self.container, is_down);
+    }
+
+    pub(crate) fn inject(&self, injection: Injection) {
+        self.cloud().proxy.inject(&self.container, injection);
+    }
+
+    /// Returns the kinds of request that have failed.
+    pub(crate) fn end_injection(&self) -> BTreeSet<Step> {
+        self.cloud().proxy.end_injection(&self.container)
     }
 
     /// Delays every request, like a distant cloud.

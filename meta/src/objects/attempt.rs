@@ -248,6 +248,8 @@ impl<I: AttemptIo> Attempt<'_, I> {
     /// Delays the next attempt. A failure that the record already shows gets no log entry.
     async fn postpone(&self, failure: OriginError, start: &Start) -> Result<Outcome, Stop> {
         let record = self.record()?;
+        // A denied delete stays a refusal, because the right to delete is often withheld on purpose.
+        let failure = failure.excused_if(!record.is_abandoned() && self.io.is_origin_proven());
         let cause = failure.cause;
         let detail = Detail::new(&failure.why);
         tracing::debug!(shard = self.shard.0, version = %self.id.version, why = failure.why, "attempt failed");

@@ -113,7 +113,7 @@ impl CreateOnce {
     }
 
     /// Fails if the store is known to replace objects.
-    pub(super) fn refuse_if_failed(&self, url: &OriginUrl) -> Result<(), OriginError> {
+    fn refuse_if_failed(&self, url: &OriginUrl) -> Result<(), OriginError> {
         if self.verdict(url) != Some(false) {
             return Ok(());
         }

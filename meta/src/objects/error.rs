@@ -49,6 +49,14 @@ impl OriginError {
         Some(v1::OriginFailure { kind: kind.into(), why: format!("{:.512}", self.why) })
     }
 
+    /// Turns a denial into an outage if the origin has accepted an upload before.
+    pub(crate) fn excused_if(self, is_proven: bool) -> Self {
+        if is_proven && self.cause == Cause::Origin(Kind::Denied) {
+            return Self::new(Cause::Origin(Kind::Unavailable), self.why);
+        }
+        self
+    }
+
     /// Fails if a reply has a failure.
     pub(super) fn check(failure: Option<v1::OriginFailure>) -> Result<(), Self> {
         failure.map_or(Ok(()), |failure| Err(failure.into()))

@@ -14,7 +14,7 @@ use crate::{
 };
 use quarry_meta_state::{
     Feature,
-    shard::objects::{ObjectCommand, ObjectId, ObjectRecord, ObjectResult},
+    shard::objects::{ObjectCommand, ObjectId, ObjectRecord, ObjectResult, UploadEnd},
 };
 use quarry_proto::{
     refusal::Refusal,
@@ -42,6 +42,10 @@ pub trait AttemptIo {
     fn propose(&self, command: ObjectCommand) -> impl Future<Output = Option<ObjectResult>>;
     /// Sends a HEAD for the object's key. Returns the node that sent it, and the reply.
     fn head(&self) -> impl Future<Output = Result<(NodeId, v1::LookReply), OriginError>>;
+    /// Whether the origin is known to have accepted an upload of this namespace.
+    fn is_origin_proven(&self) -> bool {
+        false
+    }
     /// Discards the staged parts.
     fn abort(&self, target: v1::UploadTarget) -> impl Future<Output = Result<(), OriginError>>;
     /// Starts an upload, or lists its staged parts if `target` has an upload ID.
@@ -152,6 +156,9 @@ impl AttemptIo for LeaderIo<'_> {
     }
 
     async fn propose(&self, command: ObjectCommand) -> Option<ObjectResult> {
+        if matches!(command, ObjectCommand::EndUpload { end: UploadEnd::Uploaded { .. }, .. }) {
+            self.origins.proven.insert(self.id.namespace);
+        }
         Some(self.shard.propose_object(command, Instant::now() + PROPOSAL_TIMEOUT).await.ok()?.outcome)
     }
 
@@ -159,6 +166,10 @@ impl AttemptIo for LeaderIo<'_> {
         let (node, reply) = self.origins.head(self.id, false, Instant::now() + CALL_TIMEOUT).await?;
         self.origins.contacts.record(Instant::now(), self.id.namespace, node, reply.origin_ms);
         Ok((node, reply))
+    }
+
+    fn is_origin_proven(&self) -> bool {
+        self.origins.proven.contains(self.id.namespace)
     }
 
     async fn abort(&self, target: v1::UploadTarget) -> Result<(), OriginError> {

@@ -17,9 +17,11 @@
 //! | `contacts` | which nodes may upload a small object without a HEAD |
 //! | `folders`, `identity` | verifying that folder origins are mounted |
 //! | `create_once` | finding stores without conditional writes |
+//! | `proven` | which origins have accepted an upload |
 //! | `error` | causes and delays |
 //! | `eviction` | freeing the pages of uploaded objects |
-//! | `alarms` | warnings |
+//! | `alarms` | warnings in the log |
+//! | `stalls` | warnings for health |
 
 mod alarms;
 mod attempt;
@@ -36,8 +38,10 @@ mod keeps;
 mod leaders;
 mod markers;
 mod origins;
+mod proven;
 mod queue;
 mod staging;
+mod stalls;
 mod uploader;
 
 pub(crate) use error::{Cause, OriginError};
@@ -46,6 +50,7 @@ pub(crate) use keeps::{KeepTerms, Keeps, check_keeper, keep_named};
 pub(crate) use leaders::Leaders;
 pub(crate) use markers::{Markers, Urge, persist_named};
 pub(crate) use origins::Origins;
+pub(crate) use stalls::stalled_keys;
 #[cfg(feature = "sim")]
 pub use uploader::run_attempt;
 pub(crate) use uploader::{Uploader, origin_rules};

@@ -5,6 +5,7 @@ use super::{
     create_once::CreateOnce,
     error::{Cause, OriginError},
     folders::Folders,
+    proven::ProvenOrigins,
 };
 use crate::{
     config::{MetaConfig, ObjectsConfig},
@@ -54,6 +55,7 @@ pub(crate) struct Origins {
     pub(super) folders: Folders,
     pub(super) create_once: CreateOnce,
     pub(super) contacts: Contacts,
+    pub(crate) proven: ProvenOrigins,
     liveness: Arc<NodeLiveness>,
     /// Separate connections, so that calls to a hanging origin cannot use up the streams that loads need.
     pub(super) holders: Holders,
@@ -76,6 +78,7 @@ impl Origins {
         let folders = Folders::default();
         let create_once = CreateOnce::new(objects.allow_overwrites);
         Self {
+            proven: ProvenOrigins::new(Arc::clone(&groups)),
             groups,
             folders,
             create_once,
@@ -90,13 +93,16 @@ impl Origins {
 
     /// Checks folders and stores until dropped.
     pub(crate) async fn run(self: Arc<Self>) {
-        tokio::join!(self.watch_folders(), self.check_stores());
+        tokio::join!(self.watch_folders(), self.check_stores(), self.proven.follow_replicas());
     }
 
     /// Checks the store of a namespace that is about to be created. Fails only if the store is known to replace
-    /// objects: the first upload repeats any other check.
+    /// objects, or rejects the requests of an upload: the first upload repeats any other check.
     pub(crate) async fn check_new_store(&self, url: &OriginUrl, deadline: Instant) -> Result<(), OriginError> {
-        self.create_once.require(url, deadline).await.or_else(|_| self.create_once.refuse_if_failed(url))
+        match self.create_once.require(url, deadline).await {
+            Err(error) if error.cause == Cause::Origin(Kind::Refused) => Err(error),
+            _ => Ok(()),
+        }
     }
 
     /// Waits until the namespace's origin has an identity, if it is a folder.

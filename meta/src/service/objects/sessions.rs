@@ -168,7 +168,8 @@ impl ObjectsService {
             *replace = terms;
             return Ok(KeyCheck::Passed);
         }
-        match self.origins.head(object, true, reply_deadline(deadline)).await {
+        let head = self.origins.head(object, true, reply_deadline(deadline)).await;
+        match head.map_err(|failure| failure.excused_if(self.origins.proven.contains(object.namespace))) {
             Ok((_, reply)) => Ok(match overwrite::after_head(terms, record.as_deref(), reply.object) {
                 Ok(checked) => {
                     *replace = checked;

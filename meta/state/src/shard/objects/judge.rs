@@ -108,6 +108,12 @@ impl ObjectRecord {
         Some(ObjectCommand::Vanished { object: self.id.clone(), revision: self.revision })
     }
 
+    /// Whether the record's upload or end may have to wait for a request without a reply.
+    #[must_use]
+    pub fn awaits_late_request(&self) -> bool {
+        self.has_unsettled() || self.manifest.is_none() && !self.leases.is_empty()
+    }
+
     /// The command that follows a HEAD which did not find the object.
     fn settle_or_defer(&self, seen: &Seen, rules: &OriginRules) -> ObjectCommand {
         let object = self.id.clone();
