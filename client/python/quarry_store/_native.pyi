@@ -186,6 +186,8 @@ _End: TypeAlias = tuple[Objects, str] | str
 class Rules:
     METADATA: Final[str]
     PART_SUFFIX: Final[str]
+    COMMIT_FILE: Final[str]
+    REMOVAL_TIMEOUT: Final[float]
     NAMED_MAX: Final[int]
     MILESTONE: Final[str]
     BEST_STEP: Final[str]
@@ -211,6 +213,10 @@ class Rules:
     ) -> Call[str | None]: ...
     @staticmethod
     def await_successors(objects: Objects, keys: Sequence[str], timeout: float) -> Call[tuple[str, str] | None]: ...
+    @staticmethod
+    def before_removal(
+        objects: Objects, targets: Sequence[str], keys: Sequence[str], timeout: float
+    ) -> Call[str | None]: ...
 
 @final
 class RunWatch:

@@ -239,6 +239,14 @@ pub enum ObjectError {
         /// A file of that save.
         key: ObjectKey,
     },
+    /// Uploads that must precede a delete or a pointer have not arrived in the origin.
+    #[error("the origin still lacks {} ({}){}{}", stat.key, state(stat), and_more(*others), suffix(&stat.detail))]
+    AwaitsUploads {
+        /// One of the objects, with its state and the last error.
+        stat: Box<ObjectStat>,
+        /// The number of the others.
+        others: usize,
+    },
 }
 
 /// A failed request to an origin.
@@ -273,6 +281,7 @@ impl ObjectError {
         match self {
             Self::DeletePending { .. }
             | Self::AwaitsSuccessor { .. }
+            | Self::AwaitsUploads { .. }
             | Self::SessionEnded { .. }
             | Self::Indeterminate { .. }
             | Self::UploadTimeout { .. }
@@ -395,6 +404,10 @@ impl fmt::Display for OriginFailureKind {
 
 fn state(stat: &ObjectStat) -> &'static str {
     stat.state.map_or("unknown", UploadState::name)
+}
+
+fn and_more(count: usize) -> String {
+    if count == 0 { String::new() } else { format!(" and {count} more") }
 }
 
 fn suffix(detail: &str) -> String {

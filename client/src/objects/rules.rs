@@ -6,6 +6,7 @@
 //! | A move deletes a source only when its own, distinct target holds its bytes. | [`check_targets`], [`check_overlap`], [`secure_copy`] |
 //! | The files of a step share one fate. | [`parts_prefix`], [`RequiredPart`], [`marker_ttl`], and the cluster's markers |
 //! | No call silently leaves a run without a checkpoint that lasts. | [`await_successors`], [`RunWatch`] |
+//! | A delete follows the uploads beside it, and a pointer its weights. | [`UploadWait`], [`is_pointer`], [`COMMIT_FILE`] |
 //! | Only a run without a checkpoint is reported as new. | [`Resume::refusal`](crate::Resume::refusal) |
 //!
 //! A rule that lets a call go on returns warnings, which the caller must show.
@@ -14,10 +15,11 @@ pub use super::{
     moves::{Clash, ObjectLocation, SecuredCopy, check_overlap, check_targets, secure_copy},
     run::{
         names::{
-            BEST_STEP, METADATA, MILESTONE, PART_SUFFIX, SAVED_MS, is_marker_by_name, parts_prefix, save_time,
-            with_save_time,
+            BEST_STEP, COMMIT_FILE, METADATA, MILESTONE, PART_SUFFIX, SAVED_MS, is_marker_by_name, is_pointer,
+            parts_prefix, save_time, with_save_time,
         },
         parts::{FoundPart, PartFault, RequiredPart, marker_ttl},
+        rotation::{REMOVAL_TIMEOUT, UploadWait},
         successors::await_successors,
         watch::RunWatch,
     },

@@ -34,7 +34,7 @@ from . import _checkpoints, _outage, _ranges, _rules, _saves, _writing
 from ._callers import Caller, check_caller, is_torch, is_torchtitan, reported_to_trainer
 from ._checkpoints import Parts
 from ._entry import Details, Entry, folder_details, namespace_names
-from ._names import METADATA, is_commit, is_marker, is_shard, step_of
+from ._names import METADATA, covered_prefix, is_commit, is_marker, is_shard, step_of
 from ._plan import Pair, Plan, folders_above, plan_copy, plan_get, plan_put, warn_of_folder
 from ._reading import ReadFile
 from ._writing import CompressedFile, Draft, WriteFile
@@ -55,7 +55,8 @@ class QuarryFileSystem(AsyncFileSystem):
             `copy` also take them.
         cluster_only: ignores the objects that only the origin has, so that listings work while it is down.
         replace_checkpoints: lets any save of torch replace a complete checkpoint, as torchtitan's `load_step` does.
-        prune_timeout: the seconds that `rm` of the origin's last checkpoint waits for the upload of a later one; 3600.
+        prune_timeout: the seconds that `rm` waits for the uploads that replace its targets in the origin. By default
+            3600 for a step with `.metadata`, and else 600.
         batch_size: the transfers that one call runs at once; 16.
         caller: "torch" or "torchtitan" treats every call as part of that library's saves and loads, and "other" none.
             The default, "detect", looks for their modules on the call stack.
@@ -71,7 +72,7 @@ class QuarryFileSystem(AsyncFileSystem):
         *,
         cluster_only: bool = False,
         replace_checkpoints: bool = False,
-        prune_timeout: float = UPLOAD_TIMEOUT,
+        prune_timeout: float | None = None,
         batch_size: int = 16,
         caller: Caller = "detect",
         _opened_by_torchtitan: bool = False,
@@ -87,7 +88,8 @@ class QuarryFileSystem(AsyncFileSystem):
         self._cluster = cluster
         self._cluster_only = cluster_only
         self._replace_checkpoints = replace_checkpoints
-        self._prune_timeout = float(prune_timeout)
+        self._prune_timeout = UPLOAD_TIMEOUT if prune_timeout is None else float(prune_timeout)
+        self._removal_timeout = Rules.REMOVAL_TIMEOUT if prune_timeout is None else float(prune_timeout)
         self._connection = cast(
             Options, {name: options.pop(name) for name in Options.__annotations__ if name in options}
         )
@@ -657,6 +659,9 @@ class QuarryFileSystem(AsyncFileSystem):
                 raise
         paths = [entry.path for entry in entries]
         await complete_async(_rules.await_successors(entries, self._prune_timeout))
+        if recursive and not self._cluster_only:
+            named = await self._entries(literal_paths)
+            await complete_async(_rules.await_uploads_beside(named, entries, self._removal_timeout))
         watches = await complete_async(_rules.watch(entries))
         await self._delete(paths, cluster_only=cluster_only)
         if empties_folders:
@@ -694,10 +699,10 @@ class QuarryFileSystem(AsyncFileSystem):
         async def release(shard: str) -> None:
             await complete_async(_checkpoints.release_shards(await locate(shard)))
 
-        await self._each(delete, filter(is_marker, paths))
-        others = [path for path in paths if not is_marker(path)]
+        await self._each(delete, [path for path in paths if covered_prefix(path)])
+        others = [path for path in paths if not covered_prefix(path)]
         for marker in [path for path, result in results.items() if result == "pending"]:
-            prefix = Rules.parts_prefix(marker)
+            prefix = covered_prefix(marker)
             if prefix and any(path.startswith(prefix) for path in others):
                 raise _checkpoints.pending_error(marker)
         # One shard per folder suffices to check that the folder's marker is gone.

@@ -26,6 +26,13 @@ def is_marker(path: str) -> bool:
     return Rules.parts_prefix(path) is not None
 
 
+def covered_prefix(path: str) -> str | None:
+    """How the paths begin that must outlast `path`, if it is a marker or the commit file of Orbax."""
+    if path.endswith(f"/{Rules.COMMIT_FILE}"):
+        return path.removesuffix(Rules.COMMIT_FILE)
+    return Rules.parts_prefix(path)
+
+
 def is_shard(path: str) -> bool:
     return path.endswith(Rules.PART_SUFFIX)
 

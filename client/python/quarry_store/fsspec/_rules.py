@@ -41,6 +41,18 @@ def await_successors(removed: Iterable[Entry], timeout: float) -> Steps[None]:
             raise OSError(errno.EBUSY, reason, root.at_key(folder).path)
 
 
+def await_uploads_beside(named: list[Entry], removed: list[Entry], timeout: float) -> Steps[None]:
+    """Before a recursive `rm`, waits for the uploads that may replace its targets in the origin, or else warns.
+
+    `named` has the arguments that are no patterns.
+    """
+    for root, keys in _by_namespace(removed):
+        targets = keys + [entry.key for entry in named if entry.objects.name == root.objects.name]
+        call = Rules.before_removal(root.objects._native, targets, keys, 0 if _outage.is_away(root) else timeout)
+        if message := (yield from step(call)):
+            warn(message)
+
+
 def watch(changed: Iterable[Entry]) -> Steps[list[RunWatch]]:
     """Examines the runs of the objects that are about to be replaced or deleted."""
     watches = []

@@ -14,7 +14,7 @@ use futures::FutureExt as _;
 use pyo3::prelude::*;
 use quarry_client::{
     Checkpoint, Metadata, ObjectError,
-    rules::{self, FoundPart, ObjectLocation, RequiredPart},
+    rules::{self, FoundPart, ObjectLocation, RequiredPart, UploadWait},
 };
 use std::{
     collections::BTreeMap,
@@ -56,6 +56,10 @@ impl Rules {
     const METADATA: &'static str = rules::METADATA;
     #[classattr]
     const PART_SUFFIX: &'static str = rules::PART_SUFFIX;
+    #[classattr]
+    const COMMIT_FILE: &'static str = rules::COMMIT_FILE;
+    #[classattr]
+    const REMOVAL_TIMEOUT: f64 = rules::REMOVAL_TIMEOUT.as_secs_f64();
     #[classattr]
     const NAMED_MAX: u32 = quarry_client::NAMED_MAX;
     #[classattr]
@@ -141,10 +145,9 @@ impl Rules {
     /// Returns the folder that must stay and the reason, if the wait was in vain.
     #[staticmethod]
     fn await_successors(objects: &Objects, keys: Vec<String>, timeout: f64) -> PyResult<Call> {
-        let objects = objects.handle.get()?.clone();
-        let timeout = Duration::try_from_secs_f64(timeout.max(0.0)).unwrap_or(Duration::MAX);
+        let uploads = upload_wait(objects, timeout)?;
         let wait = async move {
-            match rules::await_successors(&objects, &keys, timeout).await {
+            match uploads.for_successors(&keys).await {
                 Ok(()) => Ok(None),
                 Err(ref error @ ObjectError::AwaitsSuccessor { ref folder, .. }) => {
                     Ok(Some((folder.clone(), error.to_string())))
@@ -154,6 +157,19 @@ impl Rules {
         };
         Call::new(None, wait.boxed())
     }
+
+    /// Returns a warning if the wait was in vain.
+    #[staticmethod]
+    fn before_removal(objects: &Objects, targets: Vec<String>, keys: Vec<String>, timeout: f64) -> PyResult<Call> {
+        let uploads = upload_wait(objects, timeout)?;
+        Call::new(None, async move { Ok(uploads.before_removal(&targets, &keys).await) }.boxed())
+    }
+}
+
+fn upload_wait(objects: &Objects, timeout: f64) -> PyResult<UploadWait> {
+    let timeout = Duration::try_from_secs_f64(timeout.max(0.0)).unwrap_or(Duration::MAX);
+    let notify = |reason: &str| tracing::warn!(reason, "rm waits for uploads; the option prune_timeout limits this");
+    Ok(UploadWait::new(objects.handle.get()?, timeout, notify))
 }
 
 #[pyclass(frozen, module = "quarry_store._native")]

@@ -12,7 +12,7 @@ import torch
 import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint.fsspec_filesystem import FsspecWriter
 
-from losses.oracle import MARKER, STEP, Intent, Reading
+from losses.oracle import LEFTOVER, MARKER, STEP, Intent, Reading
 from losses.world import SLOW_BYTES_PER_SECOND, TIMEOUT, TTL, CommandError, World, key_of, place_of
 from quarry_store.dcp import QuarryWriter, load_latest
 from quarry_store.huggingface import QuarryCallback
@@ -20,7 +20,6 @@ from support import payload
 
 _WEIGHT_BYTES = 64
 _BALLAST_BYTES = int(2 * TTL * SLOW_BYTES_PER_SECOND)
-_LEFTOVER = re.compile(r"\.distcp$|\.metadata$|/save-[0-9a-f]{16}/")
 
 action = dataclass(frozen=True, repr=False)
 
@@ -63,7 +62,7 @@ class Save(Action):
         saves = {self.folder: data}
         if self.via == "url-split":
             saves = {f"{self.folder}/model": data, f"{self.folder}/optimizer": data[::-1]}
-        doomed = {path for folder in saves for path in now.within(folder) if _LEFTOVER.search(path)}
+        doomed = {path for folder in saves for path in now.within(folder) if LEFTOVER.search(path)}
         if self.via != "url-replace" and place_of(self.folder) != "disk":
             doomed -= {path for it in now.checkpoints.values() if it.lasts for path in it.files}
         if self.keep_last:
@@ -103,8 +102,11 @@ class Write(Action):
     via: str
     path: str
     wait: bool = False
+    large: bool = False
 
     def intent(self, now: Reading, data: bytes) -> Intent:
+        if self.large:
+            data += bytes(_BALLAST_BYTES)
         if self.via == "foreign":
             return Intent(writes={} if now.within(self.path) else {self.path: _foreign(self.path) + data})
         return Intent(writes={self.path: data}, uploads={self.path} if self.wait else set(), is_by_name=True)
@@ -215,6 +217,7 @@ class Sync(Copy):
         intent.copies = {it: targets for it, targets in intent.copies.items() if self._covers(it, self.source)}
         if self.delete:
             intent.deletes = {it for it in now.within(self.target) - intent.targets if self._covers(it, self.target)}
+            intent.awaits = self.target
         return intent
 
     def _covers(self, path: str, folder: str) -> bool:
@@ -235,7 +238,8 @@ class Delete(Action):
     origin_only: bool = False
 
     def intent(self, now: Reading, data: bytes) -> Intent:
-        return Intent(deletes=now.within(self.path), is_by_name=True)
+        awaits = dirname(self.path) if self.via in ("command", "fsspec") else None
+        return Intent(deletes=now.within(self.path), is_by_name=True, awaits=awaits)
 
     def perform(self, world: World, intent: Intent) -> None:
         if self.via == "command":
@@ -286,8 +290,7 @@ def _prunable(now: Reading, run: str, keep: int, new: dict[str, int]) -> set[str
         if checkpoint.lasts and sum(step >= checkpoint.step for step in finished.values()) <= keep:
             paths -= checkpoint.files.keys()
     foreign = {it for it in paths if now[it].state is None and (now[it].data or b"").startswith(_foreign(it))}
-    # A shard belongs to its step, whichever program wrote it.
-    return paths - {it for it in foreign if not _LEFTOVER.search(it)}
+    return paths - foreign
 
 
 @action

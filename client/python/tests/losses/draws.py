@@ -67,7 +67,10 @@ class _Draws:
         # A loss often needs several calls of one kind, which even shares would rarely draw.
         shares = [it * self._any(0.2, 1, 3) for it in weights.values()]
         kinds = [self._save] * 3 + self._random.choices(list(weights), shares, k=9)
-        return History(self._spaces["a"], self._spaces["b"], [self._disturb(kind()) for kind in kinds])
+        actions = [self._disturb(kind()) for kind in kinds]
+        if self._chance(0.3):
+            actions += map(self._disturb, self._rotation())
+        return History(self._spaces["a"], self._spaces["b"], actions)
 
     def _any(self, *choices: T) -> T:
         return self._random.choice(choices)
@@ -163,6 +166,18 @@ class _Draws:
         run = dirname(step) if key_of(dirname(step)) else step
         path = self._any(step, step, run, f"{step}/.metadata", f"{step}/__0_0.distcp")
         return Delete(self._any("command", "python", "fsspec", "gateway"), path, origin_only=self._chance(0.6))
+
+    def _rotation(self) -> list[Action]:
+        """A trainer without markers saves twice, and deletes its first save."""
+        place = self._any("a", "b")
+        run, large = f"{place}/{self._any('plain', *self._runs)}", self._spaces[place].slow
+        old, new = self._any(("1.ckpt", "2.ckpt"), ("iter_1/model.pt", "iter_2/model.pt"), ("71/d/0", "72/d/0"))
+        first = Write("python", f"{run}/{old}")
+        if self._chance(0.4):
+            sync = Sync("command", "disk/plain", run, delete=True)
+            return [first, Write("foreign", f"disk/plain/{new}", large=large), sync]
+        delete = Delete(self._any("command", "fsspec"), f"{run}/{old.partition('/')[0]}")
+        return [first, Write("fsspec", f"{run}/{new}", large=large), delete]
 
     def _manage(self) -> Action:
         folder, via, origin_only = self._step_in_cluster(), self._any("command", "python"), self._chance(0.6)

@@ -5,6 +5,7 @@
 3. No call silently leaves a run without a checkpoint that lasts, unless it names what it deletes.
 4. "No checkpoint" is said only of a run that has none.
 5. Work that is left undone raises or warns.
+6. `sync --delete` and a recursive `rm` delete only after the uploads that are due beside their targets have arrived.
 
 Besides, no call changes a byte that it was not asked to change. Any call may refuse.
 
@@ -25,6 +26,7 @@ from losses.world import TTL, File, World, is_within, place_of
 DUE = ("pending", "uploading")
 STEP = r"(?:step-|step_|checkpoint-)?(\d+)"
 MARKER = re.compile(r".*/(__\d+)?\.metadata")
+LEFTOVER = re.compile(r"\.distcp$|\.metadata$|/save-[0-9a-f]{16}/")
 _IN_STEP = re.compile(rf"(.*)/{STEP}/(.*)")
 _SCRATCH = re.compile(r"\.metadata\.(tmp|waiting)$|/\.deleting$|/\.removing-leftovers$|\.persisting/")
 _NOTHING = File(None, is_on_disk=False)
@@ -49,6 +51,8 @@ class Intent:
     may_hide: set[str] = field(default_factory=set)
     """The files that the call cannot see while their origin is away. It may put others in front of them."""
     uploads: set[str] = field(default_factory=set)
+    awaits: str | None = None
+    """The folder whose due uploads must precede the deletes."""
     is_by_name: bool = False
     """The caller names what goes, so rule 3 does not apply."""
     is_replacement: bool = False
@@ -137,7 +141,7 @@ class Oracle:
         return [it for it in reading.checkpoints.values() if self._must_last(it) and self.is_certain(*it.files)]
 
     def _must_last(self, checkpoint: Checkpoint) -> bool:
-        # The gateway sees only keys, so its copies expire like any other object, even if their upload is due.
+        # The gateway sees only keys, so its copy of a marker does not keep parts that another call has put.
         if checkpoint.marker in self._put_by_gateway:
             return all(it.lasts for it in checkpoint.files.values())
         return checkpoint.lasts
@@ -161,6 +165,7 @@ class Oracle:
             self._check_runs(intent)
         if is_silent:
             self._check_work(intent)
+            self._check_rotation(intent)
         if intent.is_by_name:
             self._note_replaced_parts(intent)
         self._note_refilled_steps(intent, is_silent)
@@ -355,6 +360,20 @@ class Oracle:
         homes = {Path(self._world.home(path)): file.data for path, file in old.files.items()}
         is_in_origin = all(home.is_file() and home.read_bytes() == data for home, data in homes.items())
         return is_in_origin and all(self.now[it].state == "never" or self.now[it].is_stored for it in old.files)
+
+    def _check_rotation(self, intent: Intent) -> None:
+        """Rule 6. Steps with a marker, and what is left of them, have rule 3 instead."""
+        if intent.awaits is None or place_of(intent.awaits) == "disk":
+            return
+        markers = (_IN_STEP.fullmatch(it) for it in intent.deletes if MARKER.fullmatch(it))
+        steps = tuple(it[0].removesuffix(it[3]) for it in markers if it)
+        gone = [it for it in intent.deletes if not it.startswith(steps) and not LEFTOVER.search(it)]
+        gone = [it for it in gone if self._before[it].lasts and self._before[it].state not in ("manual", "never")]
+        # A marker may start the uploads of its manual parts at any time.
+        due = [it for it in self.now.within(intent.awaits) if self._before[it].state != "manual"]
+        due = [it for it in due if self.now[it].state in DUE]
+        if gone and due and self.is_certain(*gone, *due):
+            raise Finding(f"rule 6: {min(gone)} is deleted before the upload of {min(due)}")
 
     def _check_work(self, intent: Intent) -> None:
         """Rule 5."""

@@ -3,7 +3,7 @@
 The seeds in the comments find these losses at commit c4948504, which handles objects as release 0.2.0 does.
 """
 
-from losses.actions import Clear, Copy, Move, Save, Sync, Wait
+from losses.actions import Clear, Copy, Delete, Move, Save, Sync, Wait, Write
 from losses.draws import History
 from losses.world import Space
 
@@ -55,6 +55,11 @@ REGRESSIONS = {
             Save("url", "disk/run/step-1"),
             Sync("command", "disk/run", "a/run", delete=True, exclude="*.distcp"),
         ],
+    ),
+    "a_delete_follows_the_upload_of_a_checkpoint_without_a_marker": History(
+        Space("x", slow=True),
+        _PLAIN,
+        [Write("python", "a/1.ckpt"), Write("python", "a/2.ckpt", large=True), Delete("command", "a/1.ckpt")],
     ),
     # The oracle once took the hidden step for a lost one.
     "a_save_during_an_outage_leaves_the_origins_step_of_that_name": History(

@@ -160,7 +160,8 @@ class World:
         # A rewind names the folders that stay in its report.
         kept = [it for it in ended.stdout.splitlines() if "rewind" in arguments and ": kept: " in it]
         for note in ended.stderr.splitlines() + kept:
-            if not note.endswith("already had the same bytes"):
+            # The notice of a wait excuses nothing.
+            if not note.endswith(("already had the same bytes", "--no-wait skips this")):
                 warnings.warn(note, RuntimeWarning, stacklevel=1)
         return ended.stdout
 

@@ -15,6 +15,7 @@
 //! | `prune` | deleting the others |
 //! | `foreign` | the files in a step's folder that a prune leaves |
 //! | `successors`, `watch` | protecting a run from copies and deletes by key |
+//! | `rotation` | making a delete wait for the uploads beside it, in any layout |
 //! | `rewind` | deleting the steps that the caller names |
 //! | `persist` | uploading one checkpoint on request |
 //! | `markers` | the list of objects that must be uploaded before a marker |
@@ -33,6 +34,7 @@ mod prune;
 mod resume;
 mod retention;
 mod rewind;
+pub(super) mod rotation;
 mod scanner;
 pub(super) mod successors;
 pub(super) mod watch;

@@ -17,6 +17,8 @@ pub(super) const DELETING: &str = ".deleting";
 pub(super) const STAGE_SUFFIX: &str = ".persisting";
 /// The end of the name of a data file of PyTorch.
 pub const PART_SUFFIX: &str = ".distcp";
+/// The file by which Orbax declares its folder complete. It is deleted before the rest of that folder.
+pub const COMMIT_FILE: &str = "commit_success.txt";
 
 /// In the user metadata of `.metadata`: `true` marks a checkpoint that a prune keeps by default.
 pub const MILESTONE: &str = "milestone";
@@ -62,6 +64,12 @@ pub fn parts_prefix(path: &str) -> Option<String> {
 /// Whether `prefixes` has the [`parts_prefix`] of the marker of a part's folder or rank.
 pub(super) fn is_covered(part: &str, prefixes: &BTreeSet<String>) -> bool {
     prefixes.contains(split(part).0) || part.rfind('_').is_some_and(|at| prefixes.contains(&part[..=at]))
+}
+
+/// Whether `path` is named like the file that DeepSpeed, Megatron or Orbax writes to announce a finished save.
+#[must_use]
+pub fn is_pointer(path: &str) -> bool {
+    ["latest", "latest_checkpointed_iteration.txt", COMMIT_FILE].contains(&split(path).1)
 }
 
 pub(crate) fn is_marker(path: &str) -> bool {

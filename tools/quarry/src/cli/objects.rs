@@ -158,6 +158,9 @@ pub(crate) struct SyncArgs {
     /// With --delete: do not ask on a terminal before an empty source empties the destination.
     #[arg(long, requires = "delete")]
     pub(crate) yes: bool,
+    /// With --delete: do not wait for uploads before overwrites and deletes. The origin may then lack a checkpoint.
+    #[arg(long, requires = "delete")]
+    pub(crate) no_wait: bool,
     /// Neither copy nor delete the matching files and folders; may be repeated.
     #[arg(long, value_name = "PATTERN")]
     pub(crate) exclude: Vec<String>,

@@ -153,6 +153,9 @@ pub(crate) struct RmArgs {
     /// With -r: skip the objects that only the origin knows, so that its outage is no error.
     #[arg(long, requires = "recursive", conflicts_with = "include_origin_only")]
     pub(crate) cluster_only: bool,
+    /// With -r: do not wait for the uploads beside KEY. The origin may then lack a checkpoint.
+    #[arg(long, requires = "recursive")]
+    pub(crate) no_wait: bool,
     /// Also delete objects that only the origin has.
     #[arg(long)]
     pub(crate) include_origin_only: bool,

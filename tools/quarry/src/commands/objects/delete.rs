@@ -10,13 +10,14 @@ use crate::{
             listing::{Listing, left_out_failure},
             markers::{Left, Removal},
             metadata::{Row, report},
-            watches::Watches,
+            warn,
+            watches::{Watches, upload_wait},
         },
         values::{close, remove::Scope, tally::missing},
     },
 };
 use futures::{StreamExt as _, stream};
-use quarry_client::{Client, Deletion, Key, ObjectError, ObjectOptions, ObjectStat, Objects};
+use quarry_client::{Client, Deletion, Key, ObjectError, ObjectOptions, ObjectStat, Objects, rules::REMOVAL_TIMEOUT};
 use quarry_tools_common::exit::{Code, Failure, Format};
 use serde_json::json;
 use std::{collections::BTreeMap, time::Duration};
@@ -136,6 +137,9 @@ pub(crate) async fn rm(
         };
         Ok((fields, format!("{name}: {text}")))
     };
+    if args.recursive && !args.dry_run && !args.cluster_only {
+        await_uploads(&objects, args, scopes, &found, format).await;
+    }
     let mut watches = Watches::default();
     if !args.dry_run {
         watches = Watches::begin(found.values().flatten().map(|stat| (&objects, &stat.key))).await;
@@ -148,6 +152,20 @@ pub(crate) async fn rm(
     let result = if result.is_ok() && !args.dry_run { delete_folders(&objects, scopes).await } else { result };
     close(client).await;
     result
+}
+
+/// Waits for the uploads that may replace the `found` objects in the origin. A failed wait only causes a warning.
+async fn await_uploads(objects: &Objects, args: &RmArgs, scopes: &[Scope], found: &Found, format: Format) {
+    let wait = upload_wait(objects, REMOVAL_TIMEOUT, args.no_wait, format);
+    let deleted = found.values().flatten().filter(|stat| stat.state.is_some() || args.include_origin_only);
+    let keys: Vec<String> = deleted.map(|stat| stat.key.to_string()).collect();
+    let targets: Vec<String> = scopes.iter().map(|scope| String::from_utf8_lossy(&scope.folder).into_owned()).collect();
+
+    // If no successor arrives, the watches say what the delete has cost the run.
+    let (_, warning) = tokio::join!(wait.for_successors(&keys), wait.before_removal(&targets, &keys));
+    if let Some(warning) = warning {
+        warn(&warning, format);
+    }
 }
 
 /// Removes what S3 tools have put to mark the emptied folders.

@@ -1,13 +1,17 @@
 //! Warns when `cp`, `mv`, `sync` or `rm` has left a run without a checkpoint that lasts. The client's `RunWatch`
-//! examines the affected runs before and after the command, and words the warnings.
+//! examines the affected runs before and after the command, and words the warnings. Its `UploadWait` prevents
+//! most such losses.
 
 use crate::commands::objects::{
     transfer::{Job, Target},
     warn,
 };
-use quarry_client::{ObjectKey, Objects, rules::RunWatch};
+use quarry_client::{
+    ObjectKey, Objects,
+    rules::{RunWatch, UploadWait},
+};
 use quarry_tools_common::exit::Format;
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 /// One watch for each namespace that a command changes.
 #[derive(Default)]
@@ -43,6 +47,12 @@ impl Watches {
             }
         }
     }
+}
+
+/// A wait that prints its reason. With `no_wait`, it only checks.
+pub(super) fn upload_wait(objects: &Objects, timeout: Duration, no_wait: bool, format: Format) -> UploadWait {
+    let notify = move |reason: &str| warn(&format!("waiting: {reason}; --no-wait skips this"), format);
+    UploadWait::new(objects, if no_wait { Duration::ZERO } else { timeout }, notify)
 }
 
 /// The targets of `jobs` that may replace an object.

@@ -3,7 +3,7 @@
 //! A file called `.metadata` or `__RANK.metadata` counts as a marker by its name alone. For such a path, `parts_prefix`
 //! returns how the paths of the files that it covers begin.
 
-use quarry_client::rules::parts_prefix;
+use quarry_client::rules::{COMMIT_FILE, parts_prefix};
 use std::collections::BTreeSet;
 
 /// Splits a path after its last slash.
@@ -49,6 +49,16 @@ impl<'a> Paths<'a> {
         let covered = self.from(&start).take_while(|(path, _)| path.starts_with(&start));
         let is_part =
             |(path, index): &(&str, usize)| *path != marker && (!has_list(*index) || parts_prefix(path).is_some());
+        covered.filter(is_part).map(|(_, index)| index).collect()
+    }
+
+    /// The indices of the paths in the folder of `file`, if that is a commit file. Markers are left out, because they
+    /// may cover `file` in turn.
+    pub(super) fn committed_by(&self, file: &str, has_list: impl Fn(usize) -> bool) -> Vec<usize> {
+        let (folder, COMMIT_FILE) = split(file) else { return Vec::new() };
+        let covered = self.from(folder).take_while(|(path, _)| path.starts_with(folder));
+        let is_part =
+            |(path, index): &(&str, usize)| *path != file && !has_list(*index) && parts_prefix(path).is_none();
         covered.filter(is_part).map(|(_, index)| index).collect()
     }
 

@@ -1,7 +1,7 @@
 //! Deletes each marker before its parts, so that no reader finds a marker without them.
 //!
-//! A marker's *parts* are the objects on its list, and for a `.metadata` also the files beside it. `rm`, `mv` and
-//! `sync` run their deletes concurrently through [`Removal`], and identify each by its index.
+//! A marker's *parts* are the objects on its list, and for a `.metadata` or Orbax's commit file also the files beside it.
+//! `rm`, `mv` and `sync` run their deletes concurrently through [`Removal`], and identify each by its index.
 
 use crate::commands::objects::{
     markers::{
@@ -40,7 +40,9 @@ impl Removal {
         let has_list = |index| listed(index).is_some_and(|(_, stat)| stat.is_marker);
         let mut needs = Needs::new();
         for (marker, path) in paths.iter().enumerate() {
-            by_path.beside(path, has_list).into_iter().for_each(|part| needs.entry(part).or_default().push(marker));
+            for part in [by_path.beside(path, has_list), by_path.committed_by(path, has_list)].concat() {
+                needs.entry(part).or_default().push(marker);
+            }
         }
         let markers =
             (0..paths.len()).filter(|index| has_list(*index)).filter_map(|index| Some((index, listed(index)?)));

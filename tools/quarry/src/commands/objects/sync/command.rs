@@ -20,9 +20,8 @@ use crate::{
             metadata::Row,
             output::prepare,
             printable,
-            transfer::{Blocked, Copied, Job, ORIGIN_TIMEOUT},
-            warn,
-            watches::{Watches, replaceable},
+            transfer::{Blocked, Copied, Job, ORIGIN_TIMEOUT, Rotation, SyncWait},
+            watches::{Watches, replaceable, upload_wait},
         },
         values::{
             close,
@@ -33,10 +32,7 @@ use crate::{
     },
 };
 use futures::{StreamExt as _, stream};
-use quarry_client::{
-    Client, ObjectError, ObjectKey, Objects,
-    rules::{ObjectLocation, await_successors},
-};
+use quarry_client::{Client, ObjectKey, Objects, rules::ObjectLocation};
 use quarry_tools_common::{
     exit::{Code, Failure, Format},
     stdout::line,
@@ -50,10 +46,7 @@ use std::{
     mem::take,
     path::PathBuf,
     slice,
-    time::Duration,
 };
-
-const WAIT_NOTICE_AFTER: Duration = Duration::from_secs(5);
 
 pub(crate) async fn sync(args: SyncArgs, format: Format) -> Result<(), Failure> {
     let locations = [folder(&args.source)?, folder(&args.destination)?];
@@ -157,25 +150,26 @@ impl SyncCommand<'_> {
         if self.args.delete && tally.has_failures() {
             return tally.end().map_err(stopped);
         }
-        if !self.args.dry_run {
-            self.await_uploads(surplus).await.map_err(|error| stopped(error.into()))?;
+        if !self.args.dry_run && deleted.len() < surplus.entries.len() {
+            self.await_uploads(surplus).await.map_err(stopped)?;
         }
         self.delete_all(surplus, |index| !deleted.contains(&index), &mut tally).await?;
         tally.end()
     }
 
-    /// Waits until the origin has the checkpoints that replace the surplus ones, so that the deletes do not leave it
-    /// without any.
-    async fn await_uploads(&self, surplus: &Surplus) -> Result<(), ObjectError> {
-        let Some(objects) = self.target_namespace() else { return Ok(()) };
-        let keys: Vec<String> = surplus.keys().map(ToString::to_string).collect();
-        match await_successors(objects, &keys, WAIT_NOTICE_AFTER).await {
-            Err(reason @ ObjectError::AwaitsSuccessor { .. }) => {
-                warn(&format!("waiting: {reason}"), self.format);
-                await_successors(objects, &keys, ORIGIN_TIMEOUT).await
-            }
-            result => result,
-        }
+    /// Waits until the origin has what replaces the surplus, so that the deletes do not leave it without a checkpoint.
+    async fn await_uploads(&self, surplus: &Surplus) -> Result<(), Failure> {
+        let Some(wait) = self.wait() else { return Ok(()) };
+        wait.before_deletes(&Vec::from_iter(surplus.keys().map(ToString::to_string))).await
+    }
+
+    /// `None` unless the sync deletes in a namespace.
+    fn wait(&self) -> Option<SyncWait> {
+        let SyncArgs { delete, no_wait, .. } = *self.args;
+        let (Location::Remote { namespace, path, .. }, true) = (self.destination, delete) else { return None };
+        let uploads = upload_wait(&self.namespaces[namespace], ORIGIN_TIMEOUT, no_wait, self.format);
+        let folder = if path.is_empty() { String::new() } else { format!("{path}/") };
+        Some(SyncWait { uploads, folder, no_wait, format: self.format })
     }
 
     fn target_namespace(&self) -> Option<&Objects> {
@@ -244,6 +238,8 @@ impl SyncCommand<'_> {
         } else {
             transfers.markers = markers;
             transfers.markers.surplus = surplus.keys().cloned().collect();
+            transfers.rotation =
+                self.wait().map(|wait| Rotation::new(wait, &jobs, new, transfers.markers.surplus.clone()));
             if let Some(objects) = self.target_namespace() {
                 watches = Watches::begin(replaceable(&jobs).chain(surplus.keys().map(|key| (objects, key)))).await;
             }
@@ -288,6 +284,7 @@ impl SyncCommand<'_> {
         obstacles: Vec<usize>,
         folders: &BTreeMap<usize, PathBuf>,
     ) -> Result<(), Failure> {
+        self.await_uploads(surplus).await?;
         let obstacles: BTreeSet<usize> = surplus.removal.with_markers(obstacles).into_iter().collect();
         surplus.deleted.replace(obstacles.clone());
         let mut tally = Tally::default();

@@ -7,6 +7,7 @@
 use super::{
     job::{Blocked, Copied, Job, Step, Target},
     requested::Requested,
+    rotation::Rotation,
 };
 use crate::{
     cli::{ByteRange, UploadArgs},
@@ -33,6 +34,7 @@ use quarry_tools_common::{
 };
 use std::{
     cell::Cell,
+    collections::BTreeSet,
     sync::{Arc, atomic::AtomicBool},
     time::Duration,
 };
@@ -60,6 +62,8 @@ pub(in crate::commands::objects) struct Transfers {
     /// Whether large objects get a SHA-256 too, which slows the first copy and spares the next one their reads.
     pub(crate) hashes: bool,
     pub(crate) markers: Markers,
+    /// Set for `sync --delete` into a namespace.
+    pub(crate) rotation: Option<Rotation>,
     pub(crate) range: Option<ByteRange>,
     pub(crate) options: ObjectOptions,
     /// Whether `options` has a condition on the existing object.
@@ -125,9 +129,7 @@ impl Transfers {
         let window = Semaphore::new(WINDOW_FIRST);
         let (blocked, clear) = blocked.map(|it| (it.jobs, it.clear.shared())).unzip();
         let blocked = blocked.unwrap_or_default();
-        // The blocked jobs, and the markers that name them, run after all others. The first of them runs `clear`, which
-        // deletes what is in their way.
-        let late = self.markers.with_markers(blocked.iter().copied());
+        // The first of the blocked jobs runs `clear`, which deletes what is in their way.
         let start = async |(index, Job { name, plan })| {
             let cleared = match &clear {
                 Some(clear) if plan.is_ok() && blocked.contains(&index) => clear.clone().await,
@@ -135,14 +137,16 @@ impl Transfers {
             };
             let result = Box::pin(self.copy(index, cleared.and(plan), &window, &slots)).await;
             self.markers.finish(index, &result);
+            if let Some(rotation) = &self.rotation
+                && result.is_err()
+            {
+                rotation.has_failure.set(true);
+            }
             (index, name, result)
         };
-        let mut jobs: Vec<Option<Job>> = jobs.into_iter().map(Some).collect();
-        let ordered = self.markers.order(jobs.len()).into_iter().filter_map(|index| Some((index, jobs[index].take()?)));
-        let (last, first): (Vec<_>, Vec<_>) = ordered.partition(|(index, _)| late.contains(index));
         let width = if concatenates { 1 } else { SLOTS as usize };
         let run = |jobs: Vec<(usize, Job)>| stream::iter(jobs).map(&start).buffered(width);
-        let mut results = run(first).chain(run(last));
+        let mut results = stream::iter(self.phases(jobs, &blocked)).flat_map(run);
         let mut refresh = tokio::time::interval(REFRESH_INTERVAL);
         let mut printed = Ok(());
         let signal = loop {
@@ -182,6 +186,23 @@ impl Transfers {
         Ok(printed?)
     }
 
+    /// Divides `jobs` into phases, each of which starts when the previous one has ended. No marker precedes its parts.
+    fn phases(&self, jobs: Vec<Job>, blocked: &BTreeSet<usize>) -> Vec<Vec<(usize, Job)>> {
+        let late = match &self.rotation {
+            Some(rotation) => vec![&rotation.existing, blocked, &rotation.pointers],
+            None => vec![blocked],
+        };
+        let late: Vec<_> = late.into_iter().map(|jobs| self.markers.with_markers(jobs.iter().copied())).collect();
+
+        let mut phases: Vec<Vec<(usize, Job)>> = (0..=late.len()).map(|_| Vec::new()).collect();
+        let mut jobs: Vec<Option<Job>> = jobs.into_iter().map(Some).collect();
+        for index in self.markers.order(jobs.len()) {
+            let phase = late.iter().rposition(|jobs| jobs.contains(&index)).map_or(0, |at| at + 1);
+            phases[phase].extend(jobs[index].take().map(|job| (index, job)));
+        }
+        phases
+    }
+
     /// Runs one job. `window` and `slots` admit it.
     async fn copy(
         &self,
@@ -191,6 +212,9 @@ impl Transfers {
         slots: &Semaphore,
     ) -> Result<Copied, Failure> {
         let (source, target) = plan?;
+        if let Some(rotation) = &self.rotation {
+            rotation.before_start(job).await?;
+        }
         // A marker does not queue behind the parts of later checkpoints, which might take the last room.
         if let Some(naming) = self.markers.wait(job).await? {
             let step = Step { job, source: Some(&source), naming: Some(&naming) };

@@ -48,8 +48,13 @@ impl Transfers {
                 Some(stat) if self.dry_run => {
                     return Ok(Copied { bytes: stat.length, stat, source: None, already: false });
                 }
-                // The markers that name the old object must go before it is replaced.
-                Some(_) => self.markers.release(step.job).await?,
+                Some(_) => {
+                    if let Some(rotation) = &self.rotation {
+                        rotation.before_change(step.job).await?;
+                    }
+                    // The markers that name the old object must go before it is replaced.
+                    self.markers.release(step.job).await?;
+                }
                 None if self.dry_run => return Err(failure),
                 None => {}
             }

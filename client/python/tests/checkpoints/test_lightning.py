@@ -1,0 +1,77 @@
+"""Real Lightning with its default rotation, on an origin that is slower than its saves."""
+
+import os
+import shutil
+import signal
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import fsspec
+import torch
+
+import quarry_store
+from ranks import Group
+from states import long_form
+from support import MIB, eventually, nodes
+
+
+def train(cluster: Path, steps: int, resumes: bool) -> tuple[int, Any]:
+    """Saves 1 MiB after every step. Returns the number of steps that it computed, and the weights."""
+    import lightning
+
+    class Model(lightning.LightningModule):
+        def __init__(self) -> None:
+            super().__init__()
+            self.layer, self.computed = torch.nn.Linear(512, 512), 0
+
+        def training_step(self, batch: Any) -> Any:
+            self.computed += 1
+            return torch.nn.functional.mse_loss(self.layer(batch), batch)
+
+        def configure_optimizers(self) -> Any:
+            return torch.optim.SGD(self.parameters(), lr=0.1)
+
+    os.environ["QUARRY_CLUSTER"] = str(cluster)
+    os.environ.pop("LOCAL_RANK", None)
+    torch.manual_seed(0)
+    model, loader = Model(), torch.utils.data.DataLoader(torch.randn(1, 512))
+    newest = "quarry://" + max(fsspec.filesystem("quarry").find("runs"), key=step_of) if resumes else None
+    trainer = lightning.Trainer(default_root_dir="quarry://runs", max_epochs=steps, logger=False, accelerator="cpu")
+    trainer.fit(model, loader, ckpt_path=newest)
+    return model.computed, model.layer.weight.detach().numpy()
+
+
+def step_of(path: object) -> int:
+    return int(str(path).removesuffix(".ckpt").rpartition("=")[2])
+
+
+@long_form
+def test_the_default_rotation_resumes_on_a_new_cluster_at_most_one_save_behind(tmp_path: Path) -> None:
+    def newest_in(origin: Path) -> int:
+        return max(map(step_of, origin.glob("checkpoints/*.ckpt")), default=0)
+
+    with quarry_store.up() as old, old.connect(timeout=60) as client, Group(1, joined=False) as group:
+        objects, origin = client.create_objects("runs", upload_rate=MIB // 2), old.origin_folder / "runs"
+        group.start(train, old.file, 1000, False)
+        eventually(lambda: newest_in(origin), 200)
+        # The cluster could be lost at any of these moments.
+        saved, lags = 0, set()
+        while saved < 6:
+            saved = max((step_of(it.key) for it in objects.scan(cluster_only=True)), default=saved)
+            lags.add(saved - newest_in(origin))
+            time.sleep(0.02)
+        for pid in nodes(old):
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+        shutil.copytree(origin, tmp_path / "origin")
+    assert max(lags) == 1
+
+    with quarry_store.up() as new, new.connect(timeout=60) as client, Group(1, joined=False) as group:
+        shutil.copytree(tmp_path / "origin", new.origin_folder / "runs")
+        client.create_objects("runs")
+        [(computed, found)] = group.run(train, new.file, saved + 2, True)
+        [(_, expected)] = group.run(train, new.file, saved + 2, False)
+    assert computed <= 3
+    assert (found == expected).all()

@@ -1,0 +1,278 @@
+//! Makes a delete wait for the uploads beside its targets, so that the origin keeps a checkpoint of any trainer.
+//!
+//! A trainer writes a checkpoint, then a pointer to it, and then deletes the old one. Small puts and deletes reach the
+//! origin long before large puts, and shards share no order, so the caller that deletes must keep that order.
+//!
+//! An upload is *due* while it is pending, running or to be retried. A wait covers the versions of one listing, so later
+//! puts cannot prolong it. Steps with a `.metadata` have the more exact rule of `successors`.
+
+use super::{
+    names::{is_written_by_save, split, step_folder_of},
+    pause_after,
+    successors::{await_successors, removed_steps},
+    url_of,
+};
+use crate::{
+    boxed,
+    objects::{
+        Objects,
+        error::ObjectError,
+        requests::shards::Query,
+        types::{ObjectStat, Record},
+    },
+};
+use quarry_wire::{
+    ids::ShardId,
+    object::{OBJECTS_PER_CALL_MAX, ObjectKey, UploadState},
+};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+use tokio::time::{Instant, sleep};
+
+/// The default wait of a recursive `rm`. A trainer's other ranks time out if one of them waits much longer.
+pub const REMOVAL_TIMEOUT: Duration = Duration::from_secs(600);
+/// A recursive `rm` examines this many objects beside its targets, whose parent may be a whole data set.
+const NEIGHBOURS_MAX: usize = 20_000;
+const NOTICE_AFTER: Duration = Duration::from_secs(2);
+
+/// The waits for uploads that precede the deletes of one call.
+pub struct UploadWait {
+    objects: Objects,
+    timeout: Duration,
+    notify: Box<dyn Fn(&str) + Send + Sync>,
+}
+
+/// What the cluster has in some folders.
+#[derive(Default)]
+struct Survey {
+    /// The due uploads of the objects that stay.
+    due: Vec<ObjectStat>,
+    /// The number of objects that stay.
+    neighbours: usize,
+    /// The number of removed objects whose upload mode keeps them out of the origin.
+    removed_in_cluster: usize,
+    /// The folder in which the listing has reached its limit.
+    cut_in: Option<String>,
+}
+
+impl UploadWait {
+    /// Each wait lasts at most `timeout`. One that takes some seconds passes its reason to `notify`, once.
+    pub fn new(objects: &Objects, timeout: Duration, notify: impl Fn(&str) + Send + Sync + 'static) -> Self {
+        Self { objects: objects.clone(), timeout, notify: Box::new(notify) }
+    }
+
+    /// Runs [`await_successors`].
+    ///
+    /// # Errors
+    /// The same.
+    #[boxed]
+    pub async fn for_successors(&self, keys: &[String]) -> Result<(), ObjectError> {
+        let began = Instant::now();
+        match await_successors(&self.objects, keys, self.timeout.min(NOTICE_AFTER)).await {
+            // An earlier failure means that no successor can arrive.
+            Err(reason @ ObjectError::AwaitsSuccessor { .. })
+                if (NOTICE_AFTER..self.timeout).contains(&began.elapsed()) =>
+            {
+                (self.notify)(&reason.to_string());
+                await_successors(&self.objects, keys, self.timeout.saturating_sub(began.elapsed())).await
+            }
+            result => result,
+        }
+    }
+
+    /// Waits before a recursive `rm` of the paths `targets`, which cover `keys`, for the uploads in their parents.
+    ///
+    /// Returns a warning if the wait has failed. The caller deletes in any case, because trainers do not expect an error.
+    #[boxed]
+    pub async fn before_removal(&self, targets: &[String], keys: &[String]) -> Option<String> {
+        let removed = without_folders(keys);
+        if self.objects.options.cluster_only || are_in_steps(&removed, keys) {
+            return None;
+        }
+
+        let unsafe_delete = |error| format!("the delete goes ahead, and may leave the origin no checkpoint: {error}");
+        let survey = match self.survey(&parents(targets), &removed, NEIGHBOURS_MAX).await {
+            Ok(survey) if survey.removed_in_cluster == removed.len() => return None,
+            Ok(survey) => survey,
+            Err(error) => return Some(unsafe_delete(error)),
+        };
+        if let Err(error) = self.for_uploads(survey.due).await {
+            return Some(unsafe_delete(error));
+        }
+
+        let url = url_of(&self.objects, &survey.cut_in?);
+        Some(format!("the delete has waited only for uploads among the first {NEIGHBOURS_MAX} objects in {url}"))
+    }
+
+    /// Waits before a sync deletes `keys` from `folder`, which is empty or ends with a slash.
+    ///
+    /// # Errors
+    /// As for [`for_successors`](Self::for_successors) and [`for_uploads`](Self::for_uploads). The keys must then stay.
+    #[boxed]
+    pub async fn before_sync_deletes(&self, folder: &str, keys: &[String]) -> Result<(), ObjectError> {
+        if keys.is_empty() {
+            return Ok(());
+        }
+        self.for_successors(keys).await?;
+
+        let removed = keys.iter().map(String::as_str).collect();
+        let Survey { mut due, removed_in_cluster, .. } = self.survey(&[folder], &removed, usize::MAX).await?;
+        if removed_in_cluster == removed.len() {
+            return Ok(());
+        }
+        // The origin has a step that stays, but its pointer may still name a removed one.
+        if are_in_steps(&removed, keys) {
+            due.retain(|stat| step_folder_of(stat.key.as_str()).is_none());
+        }
+        self.for_uploads(due).await
+    }
+
+    /// Lists the objects below `folder` whose upload is due.
+    ///
+    /// # Errors
+    /// [`ObjectError::Call`] if a shard does not answer.
+    pub async fn due_in(&self, folder: &str) -> Result<Vec<ObjectStat>, ObjectError> {
+        Ok(self.survey(&[folder], &BTreeSet::new(), usize::MAX).await?.due)
+    }
+
+    /// Waits until each of these versions is uploaded, replaced or deleted. It starts no upload.
+    ///
+    /// # Errors
+    /// [`ObjectError::AwaitsUploads`] after the timeout, or as soon as an upload is refused, in conflict or expired.
+    #[boxed]
+    pub async fn for_uploads(&self, mut due: Vec<ObjectStat>) -> Result<(), ObjectError> {
+        let began = Instant::now();
+        let mut has_notified = false;
+        loop {
+            let poll_began = Instant::now();
+            match self.unfinished(&due).await {
+                Ok(unfinished) => due = unfinished,
+                Err(error) if error.is_retryable() && began.elapsed() < self.timeout => {}
+                Err(error) => return Err(error),
+            }
+
+            // The message names an upload that has failed, or else the largest.
+            let Some(worst) = due.iter().max_by_key(|stat| (!may_arrive(stat), stat.length)) else { return Ok(()) };
+            let reason = ObjectError::AwaitsUploads { stat: Box::new(worst.clone()), others: due.len() - 1 };
+            let left = self.timeout.saturating_sub(began.elapsed());
+            if left.is_zero() || !may_arrive(worst) {
+                return Err(reason);
+            }
+            if !has_notified && began.elapsed() >= NOTICE_AFTER {
+                (self.notify)(&reason.to_string());
+                has_notified = true;
+            }
+
+            // Many keys make a poll slow. The pause grows with it, which limits the load on the shards.
+            sleep(pause_after(began.elapsed()).max(poll_began.elapsed()).min(left)).await;
+        }
+    }
+
+    /// The present state of those versions among `due` that still exist and are not uploaded.
+    async fn unfinished(&self, due: &[ObjectStat]) -> Result<Vec<ObjectStat>, ObjectError> {
+        let shards = self.objects.shards();
+        let mut groups: BTreeMap<ShardId, Vec<&ObjectStat>> = BTreeMap::new();
+        for stat in due {
+            groups.entry(shards.shard_of(&stat.key)).or_default().push(stat);
+        }
+
+        let mut unfinished = Vec::new();
+        for (shard, group) in groups {
+            for batch in group.chunks(OBJECTS_PER_CALL_MAX) {
+                let keys: Vec<&ObjectKey> = batch.iter().map(|stat| &stat.key).collect();
+                let lookups = shards.look_up(shard, &keys, Query::Await, self.objects.limit()?.step()).await?;
+                for (listed, lookup) in batch.iter().zip(lookups) {
+                    if let Some(Record::Object(now)) = lookup.record
+                        && now.version == listed.version
+                        && now.state != Some(UploadState::Uploaded)
+                    {
+                        unfinished.push(now);
+                    }
+                }
+            }
+        }
+        Ok(unfinished)
+    }
+
+    /// Lists `folders` in the cluster, until it has seen `limit` objects that are not `removed`.
+    async fn survey(&self, folders: &[&str], removed: &BTreeSet<&str>, limit: usize) -> Result<Survey, ObjectError> {
+        let mut survey = Survey::default();
+        if self.objects.policy().origin.is_none() {
+            return Ok(survey);
+        }
+
+        let cluster = self.objects.with_options((*self.objects.options).clone().cluster_only(true));
+        for folder in folders {
+            let mut after = None;
+            loop {
+                if survey.neighbours >= limit {
+                    return Ok(Survey { cut_in: Some((*folder).to_owned()), ..survey });
+                }
+                let page = cluster.list(*folder, after.as_ref(), usize::MAX).await?;
+                survey.add(page.entries, removed);
+                after = page.after;
+                if after.is_none() {
+                    break;
+                }
+            }
+        }
+        Ok(survey)
+    }
+}
+
+impl Survey {
+    fn add(&mut self, listed: Vec<ObjectStat>, removed: &BTreeSet<&str>) {
+        for stat in listed {
+            if !removed.contains(stat.key.as_str()) {
+                self.neighbours += 1;
+                if may_arrive(&stat) || stat.state == Some(UploadState::Failed) {
+                    self.due.push(stat);
+                }
+            } else if matches!(stat.state, Some(UploadState::Manual | UploadState::Never)) {
+                self.removed_in_cluster += 1;
+            }
+        }
+    }
+}
+
+const fn may_arrive(stat: &ObjectStat) -> bool {
+    matches!(stat.state, Some(UploadState::Pending | UploadState::Uploading))
+}
+
+/// Whether all `files` lie in steps that `keys` remove together with their markers, or are the rest of such a step.
+fn are_in_steps(files: &BTreeSet<&str>, keys: &[String]) -> bool {
+    let steps = removed_steps(keys);
+    let is_leftover = |file: &str| step_folder_of(file).is_some_and(|step| is_written_by_save(&file[step.len() + 1..]));
+    files.iter().all(|file| is_leftover(file) || folders_above(file).any(|folder| steps.contains(folder)))
+}
+
+/// fsspec names the folders that it removes as well as their files.
+fn without_folders(paths: &[String]) -> BTreeSet<&str> {
+    let folders: BTreeSet<&str> = paths.iter().flat_map(|path| folders_above(path)).collect();
+    paths.iter().map(String::as_str).filter(|path| !path.is_empty() && !folders.contains(path)).collect()
+}
+
+fn folders_above(path: &str) -> impl Iterator<Item = &str> {
+    path.match_indices('/').map(|(slash, _)| &path[..slash])
+}
+
+/// The outermost of the folders that directly contain one of `paths`.
+fn parents(paths: &[String]) -> Vec<&str> {
+    let mut parents: Vec<&str> = paths.iter().map(|path| split(path.trim_end_matches('/')).0).collect();
+    parents.sort_unstable();
+    parents.dedup_by(|inner, outer| inner.starts_with(*outer));
+    parents
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_parent_is_listed_once() {
+        assert_eq!(parents(&["a/1/", "a/1/x", "a/2", "ab/c/d"].map(String::from)), ["a/", "ab/c/"]);
+        assert_eq!(parents(&["a/1", "b"].map(String::from)), [""]);
+    }
+}
