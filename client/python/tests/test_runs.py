@@ -152,10 +152,15 @@ def test_a_delete_takes_one_step_and_says_if_it_did_not(objects: Objects) -> Non
     assert list(objects.list()) == [f"run/step-1000/{name}" for name in (".metadata", "a", "b")]
 
 
-def test_the_folders_of_other_programs_are_neither_swept_nor_rewound(cluster: LocalCluster, objects: Objects) -> None:
+def test_the_folders_of_other_programs_are_neither_swept_nor_rewound(
+    cluster: LocalCluster, client: Client, objects: Objects
+) -> None:
+    # A failed save through an earlier cluster has left these.
+    objects.put_many({"step-8/__0_0.distcp": b"", "step-8/.metadata.tmp": b""}, upload="auto", wait_for_origin=True)
+    client.clear_namespace(objects.name)
     origin, run = cluster.origin_folder / objects.name, Run(objects)
     theirs = ["checkpoint-500/model.safetensors", "checkpoint-9000/model.safetensors", "7/__0.metadata", "7/a.distcp"]
-    for name in [*theirs, "step-8/__0_0.distcp", "step-8/.metadata.tmp"]:
+    for name in theirs:
         (origin / name).parent.mkdir(parents=True, exist_ok=True)
         (origin / name).write_bytes(b"weights")
     objects.put("2024/results.csv", b"", upload="manual")

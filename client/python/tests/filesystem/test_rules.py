@@ -272,3 +272,40 @@ def test_a_sync_deletes_the_origins_last_checkpoint_only_after_the_next_has_arri
     write(tmp_path / "step-2/.metadata", b"done")
     quarry(f"sync --delete {tmp_path} quarry://{objects.name}")
     assert [it.parent.name for it in (cluster.origin_folder / objects.name).glob("*/.metadata")] == ["step-2"]
+
+
+@pytest.mark.parametrize("name", ["commit_success.txt", "_CHECKPOINT_METADATA"])
+def test_a_run_of_orbax_is_not_new(once: Objects, name: str) -> None:
+    once.put_many({"100/state/d/0": b"weights", f"200.orbax-checkpoint-tmp/{name}": b""})
+    quarry(f"checkpoint ls --latest quarry://{once.name}", 3)
+    once.put(f"100/{name}", b"")
+    assert f"100/{name} shows a finished save" in quarry(f"checkpoint ls --latest quarry://{once.name}", 1)
+
+
+def test_a_prune_keeps_another_programs_shard_that_no_marker_names(once: Objects, cluster: LocalCluster) -> None:
+    for step in (1, 3):
+        save(once, f"step-{step}", wait_for_origin=True)
+    shards = [write(cluster.origin_folder / once.name / f"step-{step}/__0_0.distcp") for step in (1, 2)]
+    with pytest.warns(RuntimeWarning, match="another program or run stay in step-1"):
+        assert Run(once).keep_last(1, include_origin_only=True, grace=0) == [1]
+    assert all(it.exists() for it in shards)
+
+
+def test_a_marker_is_not_copied_beside_another_part_with_the_same_crc(once: Objects) -> None:
+    save(once, "a/step-1", bytes(5))
+    # These bytes are the polynomial of CRC-32C.
+    twin = once.put("b/step-1/model.pt", bytes.fromhex("f176ec0501"))
+    assert twin.crc32c == once.stat("a/step-1/model.pt").crc32c
+    said = quarry(f"sync --exclude model.pt quarry://{once.name}/a quarry://{once.name}/b", 1)
+    assert "has other bytes in the destination" in said
+    assert once.stat("b/step-1/.metadata") is None
+
+
+def test_a_new_namespace_warns_if_its_origin_overlaps_another(
+    client: Client, once: Objects, caplog: pytest.LogCaptureFixture
+) -> None:
+    warning = f"overlaps {once.origin} of the namespace"
+    assert quarry(f"namespace create {once.name}-a --origin {once.origin}-a") == ""
+    assert warning in quarry(f"namespace create {once.name}-b --origin {once.origin}/b")
+    client.create_objects(f"{once.name}-c", origin=f"{once.origin}/c")
+    eventually(lambda: warning in caplog.text)

@@ -5,7 +5,7 @@
 
 use super::{
     folder::{Folder, metadata_key},
-    names::{METADATA, is_marker, is_written_by_save, split, step_folder_of},
+    names::{METADATA, is_marker, split, step_folder_of},
 };
 use crate::objects::{Objects, error::ObjectError, types::ObjectStat};
 use quarry_wire::object::ObjectKey;
@@ -26,7 +26,7 @@ pub(super) async fn foreign_files(objects: &Objects, folder: &Folder) -> Result<
         }
         if nested.iter().any(|prefix| file.key.as_str().starts_with(prefix)) {
             foreign.insert(file.key.clone());
-        } else if file.state.is_none() && !is_written_by_save(name) {
+        } else if file.state.is_none() {
             origin_only.push(file.key.clone());
         }
     }

@@ -5,12 +5,14 @@
 //! A *part* is a `.distcp` file, which one rank (process) of PyTorch writes. A *marker* here is the `.metadata` of a
 //! folder or the `__RANK.metadata` of one rank, which is written after its parts.
 
-use super::names::{PART_SUFFIX, is_covered, is_marker, is_written_by_save, parts_prefix, split};
+use super::names::{COMMIT_FILE, PART_SUFFIX, is_covered, is_marker, is_written_by_save, parts_prefix, split};
 use std::collections::BTreeSet;
 
 /// The ends of the files that hold a whole model, or that Transformers writes after its weights.
 const MODEL_SUFFIXES: [&str; 7] =
     [".pt", ".pth", ".ckpt", ".safetensors", "model.bin", ".index.json", "trainer_state.json"];
+/// The files at the top of a step of Orbax. On a local disk it renames the finished folder, and needs no commit file.
+const ORBAX_FILES: [&str; 2] = [COMMIT_FILE, "_CHECKPOINT_METADATA"];
 /// The words that trainers put beside the number of a save.
 const STEP_WORDS: [&str; 6] = ["step", "iter", "epoch", "checkpoint", "ckpt", "model"];
 /// The names of saves without a number, and of the folders that trainers make for their saves.
@@ -24,7 +26,7 @@ pub(super) fn finished_save<'a>(names: &[&'a str]) -> Option<&'a str> {
     if names.iter().any(|name| is_written_by_save(name) || name.ends_with(PART_SUFFIX)) {
         return None;
     }
-    names.iter().copied().find(|name| is_model_file(name))
+    names.iter().copied().find(|name| is_model_file(name) || ORBAX_FILES.contains(name))
 }
 
 /// Whether a rank or a subfolder has written a part and no marker, while another one has finished.

@@ -151,6 +151,9 @@ impl<'a> Pruner<'a> {
             return Pruned { checkpoint, result: Ok(Pruning::Kept(reason)), warning: None };
         }
         match Box::pin(self.leave_out_foreign_files(&mut folder)).await {
+            Ok(Some(_)) if folder.files.is_empty() && folder.note.is_none() => {
+                Pruned { checkpoint, result: Ok(Pruning::Kept(NOT_OURS)), warning: None }
+            }
             Ok(warning) => Pruned { checkpoint, result: self.delete(&folder).await, warning },
             Err(error) => Pruned { checkpoint, result: Err(error), warning: None },
         }

@@ -96,7 +96,7 @@ fn stat_json(stat: &ObjectStat) -> Value {
     })
 }
 
-fn warn(text: &str, format: Format) {
+pub(super) fn warn(text: &str, format: Format) {
     let warning = printable(text);
     stderr::line(match format {
         Format::Json => json!({ "warning": warning }).to_string(),

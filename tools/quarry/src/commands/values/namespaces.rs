@@ -6,7 +6,7 @@
 use super::{DeadlineScope, close, connect};
 use crate::{
     cli::{ClassArg, NamespaceCommand, PolicyArgs, PurgeArgs, SetArgs},
-    commands::objects::parse_origin,
+    commands::objects::{parse_origin, warn},
 };
 use quarry_client::{
     CallError, Class, Client, NamespaceChange, NamespaceInfo, NamespaceSpec, ObjectError, ObjectPolicy, ObjectsSpec,
@@ -50,6 +50,9 @@ pub(crate) async fn namespace(command: NamespaceCommand, format: Format) -> Resu
             let created = match objects {
                 Some(spec) => {
                     let objects = client.create_objects(spec).await?;
+                    if let Some(warning) = client.overlap_warning(&objects).await {
+                        warn(&warning, format);
+                    }
                     Described {
                         info: objects.info().clone(),
                         policy: Some(objects.policy().clone()),

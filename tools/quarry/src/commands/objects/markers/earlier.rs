@@ -85,11 +85,6 @@ async fn is_same(original: Part, copy: Part) -> Result<bool, Failure> {
     if original.length != copy.length {
         return Ok(false);
     }
-    // The parts of two saves have the same length and CRC once in four billion, which does not justify reading both.
-    let checksum = |part: &Part| part.stat.as_ref()?.checksum;
-    if let (Some(one), Some(other)) = (checksum(&original), checksum(&copy)) {
-        return Ok(one == other);
-    }
     let mut input = Input::open(original.source, None).await?;
     if let Some(stat) = &copy.stat
         && let Some(is_same) = compare::by_record(&mut input, stat).await?
