@@ -140,6 +140,8 @@ pub struct Entry {
     pub length: u64,
     /// As in [`Stored::modified`].
     pub modified: Option<OriginTime>,
+    /// Whether the store must restore it from an archive before it can be read.
+    pub is_archived: bool,
 }
 
 /// A listed name that Quarry cannot read.
@@ -191,7 +193,7 @@ pub enum Change {
     Done,
     /// The key has an object, or not the one to replace or delete. [`Origin::head`] shows which one exists.
     ConditionFailed,
-    /// It was not sent, or the origin refused it. It cannot take effect later.
+    /// It was not sent, or the origin refused or throttled it. It cannot take effect later.
     Failed(OriginError),
     /// It may have taken effect, or may still do so.
     Unanswered(OriginError),

@@ -13,15 +13,20 @@ pub(crate) struct Properties {
     pub(crate) etag: String,
     pub(crate) length: u64,
     pub(crate) modified: Option<OriginTime>,
+    pub(crate) is_archived: bool,
 }
 
 /// `None` for the stub of a folder, and for Quarry's own files.
-pub(crate) fn classify(name: &str, Properties { etag, length, modified }: Properties) -> Option<Listed> {
+pub(crate) fn classify(name: &str, Properties { etag, length, modified, is_archived }: Properties) -> Option<Listed> {
     let is_stub = length == 0 && (name.is_empty() || name.ends_with('/'));
     if is_stub || is_own(name) {
         return None;
     }
-    Some(ObjectKey::new(name).map(|key| Entry { key, etag, length, modified }).map_err(|error| invalid(name, error)))
+    Some(
+        ObjectKey::new(name)
+            .map(|key| Entry { key, etag, length, modified, is_archived })
+            .map_err(|error| invalid(name, error)),
+    )
 }
 
 pub(crate) fn is_own(name: &str) -> bool {

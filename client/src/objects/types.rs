@@ -45,6 +45,8 @@ pub struct ObjectStat {
     pub cached: bool,
     /// Whether the pages in the journals are those of a multipart upload.
     pub(crate) has_part_table: bool,
+    /// Whether a listing of the origin shows it in an archive, from which it cannot be read.
+    pub(crate) is_archived: bool,
     /// Whether it names other objects; see [`ObjectOptions::after`](crate::ObjectOptions::after).
     pub is_marker: bool,
     /// The first page that no journal holds any more, although `cached` is true. A listing omits this.
@@ -185,6 +187,7 @@ impl Record {
             copies: u8::try_from(info.copies).unwrap_or(u8::MAX),
             cached: info.has_pages,
             has_part_table: info.has_part_table,
+            is_archived: false,
             is_marker: info.is_marker,
             lost_page: info.lost_page,
             hold_left: info.hold_left_ms.map(Duration::from_millis),
@@ -244,6 +247,7 @@ impl ObjectStat {
             copies: 0,
             cached: false,
             has_part_table: false,
+            is_archived: false,
             is_marker: false,
             lost_page: None,
             hold_left: None,

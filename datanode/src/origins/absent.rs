@@ -87,8 +87,9 @@ mod tests {
 
     #[test]
     fn a_page_says_nothing_about_the_keys_after_its_end() {
-        let entries =
-            ["b", "d"].map(|name| Entry { key: key(name), etag: String::new(), length: 0, modified: None }).to_vec();
+        let entries = ["b", "d"]
+            .map(|name| Entry { key: key(name), etag: String::new(), length: 0, modified: None, is_archived: false })
+            .to_vec();
         let absent = |listing: &Listing| ["a", "b", "c", "d", "e"].map(|name| is_absent(listing, &key(name)));
         let mut listing = Listing { entries, ..Listing::default() };
         assert_eq!(absent(&listing), [true, false, true, false, true]);

@@ -82,7 +82,7 @@ pub(crate) fn head_reply(head: HeadReply) -> v1::LookReply {
 
 pub(crate) fn list_reply(listing: Listing) -> v1::ListOriginReply {
     let mut reply = v1::ListOriginReply { resume: listing.resume.unwrap_or_default().into(), ..Default::default() };
-    for Entry { key, etag, length, modified } in listing.entries {
+    for Entry { key, etag, length, modified, is_archived } in listing.entries {
         let list = if key.is_portable() { &mut reply.entries } else { &mut reply.read_only };
         let modified_ms = modified.map_or(0, |time| time.0);
         list.push(v1::list_origin_reply::Entry {
@@ -90,6 +90,7 @@ pub(crate) fn list_reply(listing: Listing) -> v1::ListOriginReply {
             etag,
             length,
             modified_ms,
+            is_archived,
         });
     }
     let left_out = |LeftOut { name, why }| v1::list_origin_reply::LeftOut { name, why };

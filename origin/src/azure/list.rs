@@ -45,5 +45,6 @@ fn object(blob: &Element) -> Option<Properties> {
     if is_stub {
         return None;
     }
-    Some(Properties { etag: unquoted(properties.get("Etag")).to_owned(), length, modified })
+    let is_archived = properties.get("AccessTier") == "Archive";
+    Some(Properties { etag: unquoted(properties.get("Etag")).to_owned(), length, modified, is_archived })
 }

@@ -255,7 +255,7 @@ mod tests {
             let mut names: Vec<_> = names.map(cut).collect();
             names.dedup();
             let next = if names.len() > size as usize { Some(names[size as usize - 1].to_owned()) } else { None };
-            let empty = || Properties { etag: String::new(), length: 0, modified: None };
+            let empty = || Properties { etag: String::new(), length: 0, modified: None, is_archived: false };
             let names = names.iter().take(size as usize).map(|&name| (name.to_owned(), Some(empty())));
             Box::pin(std::future::ready(Ok(Page { names: names.collect(), next, is_in_byte_order: false })))
         }

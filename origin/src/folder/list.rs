@@ -66,8 +66,12 @@ impl Walk<'_> {
                     self.visit(&child, &found)?;
                 }
             } else if let Some(stat) = dir.stat(name)? {
-                let properties =
-                    Properties { etag: etag(&stat), length: stat.st_size.cast_unsigned(), modified: modified(&stat) };
+                let properties = Properties {
+                    etag: etag(&stat),
+                    length: stat.st_size.cast_unsigned(),
+                    modified: modified(&stat),
+                    is_archived: false,
+                };
                 self.entries.extend(classify(&found, properties));
             }
         }

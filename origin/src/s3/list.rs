@@ -74,7 +74,13 @@ impl Pager for S3 {
         Box::pin(async move {
             let is_amazon = self.client.is_amazon().await;
             let is_wide = !is_amazon && needs_wide_listing(page);
-            let document = self.call(&list_request(page, is_wide)).await?.document("ListBucket").await?;
+            let request = list_request(page, is_wide);
+            let mut document = self.call(&request).await?.document("ListBucket").await?;
+            // A restored object keeps its storage class. Only a store with archives gets the header that shows restores.
+            if document.all("Contents").any(is_archived) {
+                let request = request.header("x-amz-optional-object-attributes", "RestoreStatus");
+                document = self.call(&request).await?.document("ListBucket").await?;
+            }
             let names = names_in(&document);
             let next = match (document.get("IsTruncated"), document.get("NextContinuationToken")) {
                 // The wide listing has passed the last name with the real prefix.
@@ -118,12 +124,35 @@ fn names_in(document: &Element) -> Vec<(String, Option<Properties>)> {
         let length = object.get("Size").parse().ok().filter(|&it| it > 0 || !name.ends_with(FOLDER_SUFFIX));
         let etag = unquoted(object.get("ETag")).to_owned();
         let modified = OriginTime::of_rfc_3339(object.get("LastModified"));
-        Some((name, length.map(|length| Properties { etag, length, modified })))
+        Some((name, length.map(|length| Properties { etag, length, modified, is_archived: is_archived(object) })))
     };
     let directories = document.all("CommonPrefixes").filter_map(|it| Some((name(it.get("Prefix"))?, None)));
     document.all("Contents").filter_map(object).chain(directories).collect()
 }
 
+fn is_archived(object: &Element) -> bool {
+    let is_restored = object.child("RestoreStatus").is_some_and(|it| it.get("IsRestoreInProgress") == "false");
+    matches!(object.get("StorageClass"), "GLACIER" | "DEEP_ARCHIVE") && !is_restored
+}
+
 fn unescape(name: &str) -> Option<String> {
     percent_decode_str(&name.replace('+', " ")).decode_utf8().ok().map(Into::into)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_object_is_archived_until_its_restore_has_ended() {
+        let archived = |class: &str, restore: &str| {
+            let xml = format!("<Contents><StorageClass>{class}</StorageClass>{restore}</Contents>");
+            is_archived(&Element::parse(xml.as_bytes()).unwrap())
+        };
+        let restore = |is_running: bool| {
+            format!("<RestoreStatus><IsRestoreInProgress>{is_running}</IsRestoreInProgress></RestoreStatus>")
+        };
+        assert!(archived("GLACIER", "") && archived("DEEP_ARCHIVE", &restore(true)));
+        assert!(!archived("GLACIER", &restore(false)) && !archived("GLACIER_IR", ""));
+    }
 }

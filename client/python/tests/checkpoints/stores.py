@@ -105,18 +105,24 @@ class Store:
     def put(self, name: str, data: bytes) -> None:
         self._send("PUT", name, body=data)
 
-    def _send(self, method: str, name: str, query: str = "", body: bytes = b"") -> bytes:
+    def set_tier(self, name: str, tier: str) -> None:
+        """Moves a blob of Azurite into the archive or out of it."""
+        self._send("PUT", name, "comp=tier", tier=tier)
+
+    def _send(self, method: str, name: str, query: str = "", body: bytes = b"", tier: str = "") -> bytes:
         path = quote(f"/{CONTAINER}/{name}".rstrip("/"))
         if self._is_azure:
             path, query = f"/{_ACCOUNT}{path}", f"{_AZURE_SAS}&{query}".rstrip("&")
             headers = {"x-ms-blob-type": "BlockBlob"} if body else {}
+            if tier:
+                headers["x-ms-access-tier"] = tier
         else:
             headers = self._sign(method, path, query)
         with closing(HTTPConnection(LOOPBACK, self._port, timeout=120)) as connection:
             connection.request(method, f"{path}?{query}".rstrip("?"), body, headers)
             reply = connection.getresponse()
             data = reply.read()
-        assert reply.status in (200, 201), f"{method} {name}: {reply.status} {data[:300]!r}"
+        assert reply.status in (200, 201, 202), f"{method} {name}: {reply.status} {data[:300]!r}"
         return data
 
     def _sign(self, method: str, path: str, query: str) -> dict[str, str]:

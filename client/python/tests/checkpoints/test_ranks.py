@@ -379,3 +379,26 @@ def test_the_latest_checkpoint_is_right_whatever_is_killed_during_a_save(site: S
             QuarryWriter(run, step).wait_for_origin(200)
     assert audit.result() == set(range(latest + 1))
     print(sorted(tally.items()))
+
+
+def test_an_archived_step_replaces_no_readable_one(site: Site) -> None:
+    if not site.store.url.startswith("az://"):
+        pytest.skip("MinIO has no archive")
+    run = site.new_run()
+    for step in (1, 2, 3):
+        part = run.objects.put(f"{run.key(step)}/weights", b"weights")
+        run.objects.put(f"{run.key(step)}/.metadata", b"done", after=[part], wait_for_origin=True)
+    archived = [f"{run.objects.name}/run/{name}" for name in ("step-1/weights", "step-3/.metadata")]
+    for name in archived:
+        site.store.set_tier(name, "Archive")
+    assert [(it.state, it.in_origin) for it in run.steps()] == [("complete", step == 2) for step in (1, 2, 3)]
+
+    site.client.clear_namespace(run.objects.name)
+    assert [it.state for it in run.steps()] == ["unavailable", "complete", "unavailable"]
+    with pytest.raises(quarry_store.InvalidArgumentError, match="step-1/weights is archived"):
+        run.rewind(1, include_origin_only=True)
+    assert run.keep_last(1, include_origin_only=True) == []
+
+    for name in archived:
+        site.store.set_tier(name, "Hot")
+    assert run.rewind(1, include_origin_only=True) == [2, 3]

@@ -17,6 +17,8 @@ use quarry_wire::{
 };
 use std::{collections::BTreeMap, time::SystemTime};
 
+const ARCHIVED: &str = "is archived in the origin; restore it there";
+
 /// The folder of one step.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
@@ -55,7 +57,7 @@ pub enum CheckpointState {
     Incomplete,
     /// A part is missing, replaced, truncated, expired or lost.
     Broken,
-    /// The cluster does not have all of it, and the origin is down or was not asked.
+    /// The cluster does not have all of it, and the origin is down, was not asked, or has archived a part.
     Unavailable,
 }
 
@@ -127,6 +129,8 @@ pub(super) struct Folder {
     pub(super) is_cluster_only: bool,
     /// Whether a hold will end it, unless it is uploaded before.
     pub(super) is_held: bool,
+    /// Whether it needs an object that is only in an archive of the origin.
+    pub(super) is_archived: bool,
     pub(super) is_milestone: bool,
     /// Whether its `.metadata` names the parts. Otherwise half a copy would look complete.
     pub(super) is_verified: bool,
@@ -202,6 +206,10 @@ impl Facts {
         matches!(self.locate(part).fault, Some((CheckpointState::Broken, _)))
     }
 
+    fn is_archived(&self, key: &ObjectKey) -> bool {
+        self.origin.as_ref().and_then(|origin| origin.get(key)).is_some_and(|listed| listed.is_archived)
+    }
+
     /// Finds where a part can be read, from the shard's record and the origin's listing.
     fn locate(&self, Part { key, version, length_min }: &Part) -> Places {
         use CheckpointState::{Broken, Unavailable};
@@ -218,6 +226,7 @@ impl Facts {
         let stat = match (self.records.get(key).and_then(Option::as_ref), listed) {
             (Some(Record::Object(stat)), _) => stat,
             (Some(Record::Tombstone { .. }), _) | (None, Some(None)) => return nowhere(Broken, "is missing"),
+            (None, Some(Some(found))) if found.is_archived => return nowhere(Unavailable, ARCHIVED),
             (None, Some(Some(_))) => return Places { in_cluster: false, in_origin: true, fault: None },
             (None, None) => return nowhere(Unavailable, "is not in the cluster"),
         };
@@ -227,12 +236,13 @@ impl Facts {
         let fault = match (in_cluster, in_origin) {
             (true, _) => None,
             (false, true) if listed.is_none() => Some((Unavailable, "is only in the origin")),
+            (false, true) if self.is_archived(key) => Some((Unavailable, ARCHIVED)),
             (false, true) => None,
             (false, false) if is_uploaded => Some((Broken, "was removed or replaced in the origin")),
             (false, false) if stat.cached => Some((Broken, "has lost a page")),
             (false, false) => Some((Broken, "has expired")),
         };
-        Places { in_cluster, in_origin, fault }
+        Places { in_cluster, in_origin: in_origin && !self.is_archived(key), fault }
     }
 
     /// Judges the folder `key`. Without `parts`, all its objects count.
@@ -249,6 +259,7 @@ impl Facts {
         }
         let mut is_cluster_only = false;
         let mut is_held = false;
+        let mut is_archived = false;
         let mut in_cluster = true;
         let mut in_origin = true;
         let mut state = Complete;
@@ -259,6 +270,7 @@ impl Facts {
                 is_cluster_only |= stat.state == Some(UploadState::Never);
                 is_held |= stat.hold_left.is_some() && !places.in_origin;
             }
+            is_archived |= !places.in_cluster && self.is_archived(&part.key);
             in_cluster &= places.in_cluster;
             in_origin &= places.in_origin;
             // `Broken` outranks `Unavailable`, and the first part with the worst fault supplies the detail.
@@ -310,6 +322,7 @@ impl Facts {
             is_uploading: matches!(upload, Some(UploadState::Pending | UploadState::Uploading | UploadState::Failed)),
             is_cluster_only,
             is_held,
+            is_archived,
             is_milestone: stated(MILESTONE) == Some("true"),
             is_verified,
             is_ours: marker.is_some() || record.is_some(),

@@ -179,7 +179,7 @@ impl Run {
     ///
     /// # Errors
     /// [`ObjectError::InvalidOption`] unless `step` is complete; [`ObjectError::Origin`] if the origin is down, because
-    /// it may have later steps. Nothing is deleted then.
+    /// it may have later steps, or if it refuses to read a part of `step`. Nothing is deleted then.
     pub async fn rewind(&self, step: u64, removal: Removal) -> Result<Vec<Pruned>, ObjectError> {
         Box::pin(rewind::rewind(&self.objects, &self.prefix, step, removal)).await
     }

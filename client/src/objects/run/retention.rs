@@ -69,6 +69,7 @@ impl Retention {
             CheckpointState::Complete if self.is_milestone(folder) => Some("it is a milestone"),
             CheckpointState::Complete => by_step.need_for(folder).or_else(|| by_time.need_for(folder)),
             _ if Some(folder.checkpoint.step) >= highest => Some("no later step is complete"),
+            CheckpointState::Unavailable if folder.is_archived => Some("the origin has archived it"),
             CheckpointState::Unavailable => Some("only the origin can show whether it is complete"),
             _ if !folder.is_ours => Some(NOT_OURS),
             // Most of it may be intact, and no later step replaces it.
@@ -201,6 +202,7 @@ mod tests {
                 has_broken_marker: false,
                 is_uploading: kind == 'p',
                 is_cluster_only: false,
+                is_archived: false,
                 is_held: kind == 'h',
                 is_milestone: kind == 'm',
                 is_verified: kind != 'g',

@@ -18,7 +18,11 @@ use crate::{
     boxed,
     objects::{Objects, error::ObjectError},
 };
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use quarry_wire::object::ObjectKey;
 use std::collections::BTreeSet;
+
+const READS_AT_ONCE: usize = 8;
 
 /// The options of [`Run::delete`](super::Run::delete) and [`Run::rewind`](super::Run::rewind).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -88,9 +92,12 @@ pub(super) async fn rewind(
         return Err(error);
     }
     // A mistyped step must not cost the run all its checkpoints.
-    complete(&folders, step)?;
+    let kept = complete(&folders, step)?;
     let is_later = |folder: &Folder| folder.checkpoint.step > step;
     check_not_needed(&folders, is_later)?;
+    if !kept.checkpoint.in_cluster && folders.iter().any(is_later) {
+        check_readable(objects, kept).await?;
+    }
     let warning = loss_warning(&folders, |it| is_later(it) && it.is_ours, &url_of(objects, prefix));
     let plan = folders.into_iter().filter(is_later).map(|folder| {
         let reason = if folder.is_ours { None } else { Some(NOT_OURS) };
@@ -103,6 +110,22 @@ pub(super) async fn rewind(
         }
     }
     Ok(with_warning(results, warning))
+}
+
+/// Reads a byte of each part. No listing shows the archives of S3's Intelligent-Tiering, or a disabled encryption key.
+#[boxed]
+async fn check_readable(objects: &Objects, folder: &Folder) -> Result<(), ObjectError> {
+    let mut reads = Vec::new();
+    for part in &folder.parts {
+        reads.push(read_first_byte(objects, &part.key));
+    }
+    stream::iter(reads).buffer_unordered(READS_AT_ONCE).try_collect().await
+}
+
+#[boxed]
+async fn read_first_byte(objects: &Objects, key: &ObjectKey) -> Result<(), ObjectError> {
+    let object = objects.open_key(key).await?.ok_or_else(|| ObjectError::NotFound { key: key.clone() })?;
+    object.read(0..1).await.map(drop)
 }
 
 /// Returns a warning if the best checkpoint that stays is less durable than the run's best one now, for example because
