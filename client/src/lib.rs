@@ -87,6 +87,7 @@ pub use quarry_wire::{
     grant::Class,
     ids::{ClusterUuid, Incarnation, NamespaceId, NodeId, WriterId},
     key::{Key, KeyLengthError},
+    limits::HOLD_MAX,
     object::{
         CompletedPart, DigestKind, Digests, METADATA_BYTES_MAX, METADATA_NAMES_MAX, Metadata, MetadataError, NAMED_MAX,
         OBJECT_BYTES_MAX, ObjectKey, ObjectKeyError, ObjectPolicy, OriginKind, OriginUrl, OriginUrlError,

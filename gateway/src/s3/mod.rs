@@ -6,6 +6,7 @@
 //! | `store` | the state that all operations share |
 //! | `buckets`, `list`, `get`, `describe`, `put`, `multipart`, `delete` | the operations |
 //! | `input` | the bytes of a put or part |
+//! | `moves` | keeping a copy until its upload, in a bucket with a TTL |
 //! | `folders` | the empty objects that mark folders |
 //! | `marker`, `md5` | finding the objects that a marker names, and an object's MD5 |
 
@@ -19,6 +20,7 @@ mod input;
 mod list;
 mod marker;
 mod md5;
+mod moves;
 mod multipart;
 mod put;
 mod store;
