@@ -18,6 +18,7 @@ mod origins;
 mod outages;
 mod overwrites;
 mod proxy;
+mod queued_reads;
 mod reads;
 mod rig;
 mod site;

@@ -26,12 +26,17 @@ const OPERATIONS_PER_LIMIT: usize = 8;
 const PAST_WEIGHT: u32 = 3;
 /// Smaller transfers are neither split nor counted.
 pub(crate) const OPERATION_BYTES_MIN: usize = 256 << 10;
+/// A part of a staged page must arrive within its ticket, even if hundreds of readers share the node's link.
+const PART_BYTES_MIN: usize = 32 << 10;
+const PART_BYTES_FIRST: usize = 64 << 10;
 
 /// The transfers in one direction between this client and one data node.
 #[derive(Debug)]
 pub(crate) struct Flow {
     /// Shared by the endpoints of all stripes.
     pub(crate) activity: Arc<Activity>,
+    /// The probes with which waiting writes have checked the node.
+    pub(crate) probes: Activity,
     state: Mutex<State>,
     /// Held by the first waiting operation, which keeps them in order.
     queue: AsyncMutex<()>,
@@ -41,6 +46,8 @@ pub(crate) struct Flow {
 #[derive(Debug)]
 struct State {
     limit: usize,
+    /// What one operation moves in [`QUEUE_TIME`], including its wait behind others.
+    part_bytes: usize,
     in_flight: usize,
     halved_at: Option<Instant>,
     pace: Option<Pace>,
@@ -67,8 +74,20 @@ pub(crate) struct Operation<'a> {
 
 impl Default for Flow {
     fn default() -> Self {
-        let state = Mutex::new(State { limit: LIMIT_FIRST, in_flight: 0, halved_at: None, pace: None });
-        Self { activity: Arc::default(), state, queue: AsyncMutex::default(), freed: Notify::new() }
+        let state = Mutex::new(State {
+            limit: LIMIT_FIRST,
+            part_bytes: PART_BYTES_FIRST,
+            in_flight: 0,
+            halved_at: None,
+            pace: None,
+        });
+        Self {
+            activity: Arc::default(),
+            probes: Activity::default(),
+            state,
+            queue: AsyncMutex::default(),
+            freed: Notify::new(),
+        }
     }
 }
 
@@ -79,6 +98,13 @@ impl Flow {
         let bytes = range.len().div_ceil((range.len() / wanted).max(1)).max(1);
         let end = range.end;
         range.step_by(bytes).map(move |start| start..end.min(start + bytes))
+    }
+
+    /// The start of `range`, which is not empty, for a read that has one operation in flight.
+    pub(crate) fn next_part(&self, range: Range<usize>) -> Range<usize> {
+        let part = self.split(range).next().expect("the range is not empty");
+        let parts = (part.len() / self.state.lock().part_bytes).max(1);
+        part.start..part.start + part.len().div_ceil(parts)
     }
 
     /// Waits in order until `bytes` fit the limit, but not beyond `deadline`.
@@ -139,6 +165,7 @@ impl Operation<'_> {
             }
             Some(_) => return false,
         };
+        state.part_bytes = next_part_bytes(state.part_bytes, self.bytes, took);
         let is_late = took > QUEUE_TIME;
         state.pace = Some(Pace { per_mib, late_at: if is_late { Some(now) } else { None } });
         is_late
@@ -154,9 +181,19 @@ impl Drop for Operation<'_> {
 
 /// The limit after `queued` bytes `took` this long. A quick operation never lowers it: its time may be all latency.
 fn next_limit(limit: usize, queued: usize, took: Duration) -> usize {
-    let fitting = usize::try_from(queued as u128 * QUEUE_TIME.as_nanos() / took.as_nanos().max(1));
     let lower_bound = if took > QUEUE_TIME { limit / 2 } else { limit };
-    fitting.unwrap_or(usize::MAX).clamp(lower_bound, 2 * limit).clamp(LIMIT_MIN, LIMIT_MAX)
+    fitting(queued, took).clamp(lower_bound, 2 * limit).clamp(LIMIT_MIN, LIMIT_MAX)
+}
+
+/// The size of parts after an operation of `bytes` `took` this long.
+fn next_part_bytes(current: usize, bytes: usize, took: Duration) -> usize {
+    let lower_bound = if took > QUEUE_TIME { PART_BYTES_MIN } else { current };
+    fitting(bytes, took).min(2 * bytes).max(lower_bound)
+}
+
+/// What moves in [`QUEUE_TIME`], if `bytes` `took` this long.
+fn fitting(bytes: usize, took: Duration) -> usize {
+    usize::try_from(bytes as u128 * QUEUE_TIME.as_nanos() / took.as_nanos().max(1)).unwrap_or(usize::MAX)
 }
 
 #[cfg(test)]
@@ -198,6 +235,17 @@ mod tests {
         assert!((MIB..3 * MIB).contains(&limit) && seconds < 10.1, "{limit} bytes, {seconds} s");
         assert!((240..260).contains(&flow.pace().unwrap().per_mib.as_millis()), "{:?}", flow.pace());
         assert_eq!(flow.split(0..4 * MIB).len(), 4 * MIB / (limit / 8).max(OPERATION_BYTES_MIN));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_parts_of_a_read_double_on_a_fast_path_and_shrink_at_once_on_a_slow_one() {
+        let flow = Flow::default();
+        for (kib, ms) in [(64, 1), (128, 1), (256, 1), (512, 2_000), (128, 4_000), (32, 1)] {
+            assert_eq!(flow.next_part(0..4 * MIB), 0..kib << 10);
+            let operation = flow.begin(kib << 10);
+            advance(Duration::from_millis(ms)).await;
+            operation.end(None);
+        }
     }
 
     #[test]

@@ -110,6 +110,12 @@ impl Endpoints {
         self.flows.lock().get(&(node, rail, direction))?.activity.last_completion()
     }
 
+    /// Whether any read has succeeded after `instant`.
+    pub(crate) fn has_read_since(&self, instant: Instant) -> bool {
+        let flows = self.flows.lock();
+        flows.iter().any(|((.., of), flow)| *of == Direction::Read && flow.activity.last_completion() > Some(instant))
+    }
+
     /// Over how many stripes this client can reach a node that uses `provider`.
     pub(crate) fn stripes(&self, provider: &str) -> usize {
         let own = self.provider.get().ok().filter(|own| is_same_provider(own, provider));

@@ -1,5 +1,7 @@
 //! The deadlines of a call that consists of many steps. `resources` and `queues` limit what all calls use together.
 
+pub(crate) mod page_buffers;
+pub(crate) mod patience;
 pub(crate) mod queues;
 pub(crate) mod resources;
 

@@ -2,7 +2,7 @@
 
 use crate::{
     error::PutError,
-    limits::{TimeLimit, queues::Queues},
+    limits::{TimeLimit, page_buffers::PageBuffers, queues::Queues},
     stats::Counters,
 };
 use parking_lot::Mutex;
@@ -35,6 +35,7 @@ pub(crate) struct Resources {
     put_bytes: Arc<Semaphore>,
     /// Counts stored pages, so that a put that waits for permits can tell progress from a stall.
     stored_pages: AtomicU64,
+    pub(crate) page_buffers: PageBuffers,
     read_ahead: Arc<Semaphore>,
     /// The queues of the namespaces that have a handle.
     queues: Mutex<BTreeMap<NamespaceId, Weak<Queues>>>,
@@ -60,6 +61,7 @@ impl Resources {
         Self {
             put_bytes: Arc::new(Semaphore::new(PUT_BYTES_MAX.min(window_bytes / 2))),
             stored_pages: AtomicU64::new(0),
+            page_buffers: PageBuffers::default(),
             read_ahead: Arc::new(Semaphore::new(READ_AHEAD_PAGES)),
             queues: Mutex::default(),
             policies: Mutex::default(),

@@ -1,7 +1,8 @@
 //! The read path.
 //!
 //! `resolve` locates the copies of a value, `fetch` reads one and `check` verifies it. `journal` reads a durable value
-//! that memory cannot supply, through `staged` if it can. `steps` decides which of them runs next, and when a get ends.
+//! that memory cannot supply, through `staged` if it can, and else through `streamed`. `steps` decides which of them
+//! runs next, and when a get ends.
 //!
 //! All gets use one loop, and differ only in the source and the destination of the payload.
 //! That loop is in `reader`.
@@ -10,6 +11,7 @@ mod check;
 mod damage;
 mod fetch;
 mod journal;
+mod page_traffic;
 mod payload_target;
 mod pending;
 pub(crate) mod probe;
@@ -17,6 +19,7 @@ mod reader;
 pub(crate) mod resolve;
 pub(crate) mod staged;
 mod steps;
+pub(crate) mod streamed;
 mod value_pools;
 
 pub(crate) use journal::locate::Located;

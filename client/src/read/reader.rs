@@ -26,6 +26,7 @@ use crate::{
     boxed,
     endpoints::{Endpoints, buffers::Buffer},
     error::GetError,
+    limits::patience::Patience,
     session::Session,
     types::{Got, Value},
 };
@@ -158,7 +159,7 @@ impl Reader {
         &self,
         page: PageGet,
         into: &mut Option<Buffer>,
-        deadline: Instant,
+        patience: &Patience,
     ) -> Result<Option<PageBytes>, GetError> {
         let PageGet { namespace, key, access, range, located, waits_for_holders } = page;
         let mut gets = [PendingGet::new(key, into.take())];
@@ -166,12 +167,14 @@ impl Reader {
             self.apply_cache(namespace, &mut gets);
         }
         let mut offset = 0;
-        if access == Access::Scan || range.is_some() {
+        let traffic = &self.staged.traffic;
+        let is_overloaded = if gets[0].needs_resolve() { traffic.avoids_loads() } else { traffic.avoids_memory() };
+        if access == Access::Scan || range.is_some() || is_overloaded {
             let start = range.as_ref().map_or(0, |range| range.start);
-            self.journal.read_page(namespace, &mut gets[0], located, range, deadline).await;
+            self.journal.read_page(namespace, &mut gets[0], located, range, patience).await;
             offset = if gets[0].is_done() { start } else { 0 };
         }
-        self.run(namespace, &mut gets, Source::Durable { waits_for_holders }, access == Access::Fresh, deadline).await;
+        self.run(namespace, &mut gets, Source::Durable { waits_for_holders }, access == Access::Fresh, patience).await;
         let [mut get] = gets;
         *into = get.into.take();
         let page =
@@ -224,13 +227,13 @@ impl Reader {
         }
         let source =
             if self.is_durable(namespace) { Source::Durable { waits_for_holders: true } } else { Source::Cache };
-        self.run(namespace, gets, source, fresh, deadline).await;
+        self.run(namespace, gets, source, fresh, &Patience::fixed(deadline)).await;
     }
 
     async fn get_all_pinned(&self, namespace: NamespaceId, gets: &mut [PendingGet]) {
         let Some(deadline) = self.deadline_or_fail(gets) else { return };
         let source = Source::Pinned { has_journals: self.is_durable(namespace) };
-        self.run(namespace, gets, source, false, deadline).await;
+        self.run(namespace, gets, source, false, &Patience::fixed(deadline)).await;
     }
 
     /// The deadline of a call that begins now. Fails all gets if the session accepts no call.
@@ -251,14 +254,16 @@ impl Reader {
         gets: &mut [PendingGet],
         source: Source,
         fresh: bool,
-        deadline: Instant,
+        patience: &Patience,
     ) {
         let control = &self.session.control;
         let mut steps = Steps::new(source);
         let mut failed_regions = FailedRegions::new();
         let mut event = Event::Began;
         loop {
-            event = match steps.next(event, gets, Instant::now() >= deadline) {
+            let now = Instant::now();
+            let deadline = patience.deadline();
+            event = match steps.next(event, gets, now >= deadline) {
                 Step::Resolve => {
                     self.resolve_pending(namespace, gets, confirmation(fresh), deadline).await;
                     Event::Resolved
@@ -266,6 +271,9 @@ impl Reader {
                 Step::Fetch => {
                     let done = count_done(gets);
                     let refused = self.fetcher.fetch(namespace, gets, deadline).await;
+                    if patience.is_moving() && count_done(gets) == done {
+                        self.record_failed_fetch(now, patience);
+                    }
                     failed_regions = if matches!(source, Source::Pinned { .. }) {
                         failed_regions_of_pins(gets, &refused)
                     } else {
@@ -280,11 +288,21 @@ impl Reader {
                 Step::RefreshView => Event::ViewRefreshed { succeeded: control.describe(deadline).await.is_ok() },
                 Step::ReadJournals { round } => {
                     // Boxed to keep this large future out of the gets that memory serves.
-                    let may_repeat = Box::pin(self.journal.round(namespace, gets, round, deadline)).await;
+                    let may_repeat = Box::pin(self.journal.round(namespace, gets, round, patience)).await;
                     Event::JournalsRead { may_repeat }
                 }
                 Step::Done => return,
             };
+        }
+    }
+
+    /// Records that memory has not supplied a page of an object. If slow links have used up most of the timeout, the
+    /// journals get it anew.
+    fn record_failed_fetch(&self, began: Instant, patience: &Patience) {
+        self.staged.traffic.record_failed_fetch(began.elapsed());
+        if self.fetcher.endpoints.has_read_since(began) && patience.left() < began.elapsed() {
+            patience.record_progress();
+            patience.record_failure();
         }
     }
 

@@ -2,7 +2,7 @@
 //!
 //! The bytes must have the expected CRC (*No wrong value*), and count only if their ticket is still valid after they
 //! have arrived (*Leases hold*). On a slow path a page is read in parts, and continued under further tickets.
-//! After any failure the caller repeats its request as a stream, which also tells whether the page is damaged.
+//! After any failure the caller requests the rest as a stream, which also tells whether the page is damaged.
 //!
 //! A *stream* carries the page in the gRPC reply instead, and needs no fabric.
 
@@ -10,8 +10,9 @@ use crate::{
     checksum,
     config::host::Clock,
     endpoints::{Direction, Endpoints, buffers::Buffer, transfer_time},
+    limits::patience::Patience,
     metrics,
-    read::value_pools::ValuePools,
+    read::{page_traffic::PageTraffic, value_pools::ValuePools},
     session::Session,
 };
 use bytes::Bytes;
@@ -40,6 +41,7 @@ pub(crate) struct StagedReader {
     /// The tickets to release. A node has an entry while a task waits to send them.
     finished: Mutex<BTreeMap<NodeId, Vec<u64>>>,
     local_faults: Mutex<BTreeMap<NodeId, Instant>>,
+    pub(super) traffic: PageTraffic,
 }
 
 /// Staged bytes, and what they must be.
@@ -51,19 +53,35 @@ pub(crate) struct StagedRead<'a> {
     pub(crate) len: usize,
     pub(crate) crc: u32,
     /// The deadline of this read and of the stream that may follow.
-    pub(crate) until: Instant,
+    pub(crate) patience: &'a Patience,
     /// How long the node may complete no read, excluding transfer time.
     pub(crate) stall_timeout: Duration,
 }
 
-/// The start of a page, as read under earlier tickets. Any node that has the page can supply the rest.
+/// The start of a page, as read by earlier attempts. Any node that has the page can supply the rest.
 #[derive(Debug, Default)]
 pub(crate) struct Partial {
     /// The length and the CRC of all wanted bytes.
     whole: (usize, u32),
-    done: usize,
+    pub(crate) done: usize,
     /// The memory, unless it is the caller's buffer, and whether it is from a value pool.
     memory: Option<(Arc<Span>, bool)>,
+    /// Takes the place of `memory` once a stream has begun.
+    pub(super) streamed: Vec<u8>,
+}
+
+impl Partial {
+    /// Prepares for a stream that omits the first `skipped` bytes. Returns false, and starts over, if it lacks them.
+    pub(super) fn begin_stream(&mut self, whole: (usize, u32), skipped: u64) -> bool {
+        if (self.whole, self.done as u64) != (whole, skipped) {
+            *self = Self { whole, ..Self::default() };
+            return skipped == 0;
+        }
+        if let Some((span, _)) = self.memory.take() {
+            self.streamed = into_bytes(span)[..self.done].to_vec();
+        }
+        true
+    }
 }
 
 /// The result of one request for a page.
@@ -114,6 +132,7 @@ impl StagedReader {
             values,
             finished: Mutex::default(),
             local_faults: Mutex::default(),
+            traffic: PageTraffic::default(),
         })
     }
 
@@ -127,9 +146,10 @@ impl StagedReader {
     }
 
     /// Whether to ask `node` to stage `bytes`. A stream needs neither libfabric nor a working fabric.
-    pub(crate) fn is_preferred(&self, node: NodeId, bytes: u64) -> bool {
+    pub(crate) fn is_preferred(&self, node: NodeId, bytes: u64, partial: &Partial) -> bool {
         let is_paused = self.local_faults.lock().get(&node).is_some_and(|at| at.elapsed() < LOCAL_FAULT_PAUSE);
         bytes > STREAMED_BYTES_MAX
+            && partial.streamed.is_empty()
             && !is_paused
             && !self.endpoints.avoided(Direction::Read).contains(&node)
             && self.endpoints.is_ready()
@@ -137,12 +157,30 @@ impl StagedReader {
     }
 
     /// The options of a request that is about to be sent to `node`, and the time from which its ticket counts.
-    pub(crate) fn begin(&self, node: NodeId, by_rdma: bool, range: Option<&Range<u64>>) -> (v1::ReadOptions, Duration) {
+    pub(crate) fn begin(
+        &self,
+        node: NodeId,
+        by_rdma: bool,
+        range: Option<&Range<u64>>,
+        partial: &Partial,
+        patience: &Patience,
+    ) -> (v1::ReadOptions, Duration) {
         let released = self.finished.lock().get_mut(&node).map(mem::take).unwrap_or_default();
         let range = range.map(|range| v1::PageRange { offset: range.start, bytes: range.end - range.start });
         let bytes = range.map_or(PAGE_PAYLOAD_BYTES, |range| range.bytes);
         let rail = if by_rdma { self.endpoints.rails.for_page(node, bytes) } else { 0 };
-        (v1::ReadOptions { by_rdma, range, released, rail }, self.session.options.clock.boot())
+        // Several notices fit into the silence after which the read would move on to another node.
+        let period = self.session.options.attempt_timeout.min(patience.left() / 2) / 4;
+        let notice_ms = u32::try_from(period.as_millis()).unwrap_or(u32::MAX);
+        // An older node may have streamed more than the range.
+        let received = if range.is_none_or(|it| it.bytes == partial.whole.0 as u64) { partial.done as u64 } else { 0 };
+        (v1::ReadOptions { by_rdma, range, released, rail, notice_ms, received }, self.session.options.clock.boot())
+    }
+
+    /// Records that a read has advanced, also for the reads that wait behind it.
+    pub(super) fn record_progress(&self, patience: &Patience) {
+        patience.record_progress();
+        self.traffic.reads.record();
     }
 
     /// Reads the staged bytes that `partial` lacks, and verifies all. They are empty if they went `into` a buffer.
@@ -155,11 +193,15 @@ impl StagedReader {
         if partial.whole != (read.len, read.crc) {
             *partial = Partial { whole: (read.len, read.crc), ..Partial::default() };
         }
+        self.record_progress(read.patience);
+
         // Boxed to keep the fabric's future out of those of all callers.
         let result = Box::pin(self.fetch(read, partial, into)).await;
         self.release(read.node, read.staged.ticket);
         let Some(result) = result.transpose() else { return Staged::Paused };
-        *partial = Partial::default();
+        if matches!(result, Ok(_) | Err(ReadFailure::Mismatch)) {
+            *partial = Partial::default();
+        }
         metrics::record_staged_read(result.is_ok());
         if let Err(ReadFailure::Fabric(OperationError::Invalid(_))) = result {
             self.local_faults.lock().insert(read.node, Instant::now());
@@ -176,7 +218,7 @@ impl StagedReader {
         into: Option<&mut Buffer>,
     ) -> Result<Option<Bytes>, ReadFailure> {
         if let Some(buffer) = into {
-            partial.done = self.transfer(read, buffer.span(), partial.done).await?;
+            self.transfer(read, buffer.span(), &mut partial.done).await?;
             if partial.done != read.len {
                 return Ok(None);
             }
@@ -188,41 +230,41 @@ impl StagedReader {
             pooled.or_else(|| Some((Arc::new(self.window.try_take(read.len)?), false)))
         };
         let (span, is_pooled) = partial.memory.take().or_else(take).ok_or(ReadFailure::NoMemory)?;
-        partial.done = self.transfer(read, &span, partial.done).await?;
+        let outcome = self.transfer(read, &span, &mut partial.done).await;
         if partial.done < read.len {
             partial.memory = Some((span, is_pooled));
-            return Ok(None);
+            return outcome.map(|()| None);
         }
-        let span = Arc::into_inner(span).expect("an operation releases its span before it reports completion");
-        let bytes = span.into_bytes();
+        let bytes = into_bytes(span);
         read.check(&bytes)?;
         // A caller may keep its bytes for ever, so they must leave the window.
         Ok(Some(if is_pooled { bytes } else { Bytes::copy_from_slice(&bytes) }))
     }
 
-    /// Reads from offset `start` on under one ticket. Returns the end of the valid bytes, which lies beyond `start`.
-    async fn transfer(&self, read: &StagedRead<'_>, span: &Arc<Span>, start: usize) -> Result<usize, ReadFailure> {
+    /// Reads on under one ticket. `done` is the end of the valid bytes, and has grown unless this fails.
+    async fn transfer(&self, read: &StagedRead<'_>, span: &Arc<Span>, done: &mut usize) -> Result<(), ReadFailure> {
         let source = self.endpoints.staged_source(read.node, read.staged)?;
         let flow = self.endpoints.flow(read.node, read.staged.rail, Direction::Read);
         let began = Instant::now();
-        let mut done = start;
-        while done < read.len && (done == start || began.elapsed() < TICKET_USE_MAX) {
-            let part = flow.split(done..read.len).next().expect("bytes are left");
+        let start = *done;
+        while *done < read.len && (*done == start || began.elapsed() < TICKET_USE_MAX) {
+            let part = flow.next_part(*done..read.len);
             let bytes = part.len();
             let local = Pieces::one(LocalBuffer::of_span(span, part)?);
-            let stall = read.stall_timeout.saturating_add(transfer_time(bytes));
-            let wait = Wait::until(halfway_to(read.until)).or_stalled_for(stall);
+            let stall = read.stall_timeout.min(read.patience.left() / 2).saturating_add(transfer_time(bytes));
+            let wait = Wait::until(halfway_to(read.patience.end())).or_stalled_for(stall);
             let operation = flow.begin(bytes);
-            let outcome = self.endpoints.read(&source, 0, done as u64, bytes as u64, local, wait).await;
+            let outcome = self.endpoints.read(&source, 0, *done as u64, bytes as u64, local, wait).await;
             operation.end(outcome.as_ref().err());
             outcome.map_err(ReadFailure::Fabric)?;
+            self.record_progress(read.patience);
             if read.is_expired(&*self.session.options.clock) {
                 // This part came too late and does not count. The earlier ones stay valid.
-                return if done > start { Ok(done) } else { Err(ReadFailure::Expired) };
+                return if *done > start { Ok(()) } else { Err(ReadFailure::Expired) };
             }
-            done += bytes;
+            *done += bytes;
         }
-        Ok(done)
+        Ok(())
     }
 
     fn release(self: &Arc<Self>, node: NodeId, ticket: u64) {
@@ -254,6 +296,10 @@ impl StagedRead<'_> {
         let duration = Duration::from_millis(self.staged.duration_ms);
         clock.boot().saturating_sub(self.sent) >= duration - duration / 100
     }
+}
+
+fn into_bytes(span: Arc<Span>) -> Bytes {
+    Arc::into_inner(span).expect("an operation releases its span before it reports completion").into_bytes()
 }
 
 /// Leaves half of the time for a stream.
@@ -288,7 +334,7 @@ mod tests {
             sent,
             len: 4,
             crc,
-            until: Instant::now(),
+            patience: &Patience::fixed(Instant::now()),
             stall_timeout: TICKET_USE_MAX,
         };
         assert_eq!([read.check(b"page"), read.check(b"pagf")], [Ok(()), Err(ReadFailure::Mismatch)]);

@@ -102,6 +102,8 @@ impl Steps {
         past_deadline: bool,
     ) -> Step {
         match event {
+            // A scan has spent the time on the journals. A resolve would fail at once, and blame the shard.
+            Event::Began if past_deadline && gets.iter().all(|get| get.last.is_some()) => return Step::Done,
             Event::Began => {}
             Event::Resolved if any_is_located(gets) => return Step::Fetch,
             Event::Fetched { made_progress: true }

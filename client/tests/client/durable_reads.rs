@@ -86,6 +86,18 @@ async fn a_stalled_holder_gets_only_its_share_of_the_deadline_and_is_then_tried_
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_broken_stream_is_continued_and_the_checksum_covers_all_its_pieces() {
+    let (fake, _client, values) = cold_cluster(Options::default()).await;
+    fake.faults().journals.page_faults = [(11, PageFault::Broken), (12, PageFault::Broken)].into();
+    assert!(values.get("key").await.unwrap().unwrap().bytes == value());
+    assert_eq!(fake.faults().journals.reads.len(), value().len().div_ceil(64 << 10));
+
+    fake.faults().journals.page_faults = [11, 12].map(|node| (node, PageFault::BrokenAndFlipped)).into();
+    let deadline = tokio::time::Instant::now() + Duration::from_millis(500);
+    assert!(quarry_client::with_deadline(deadline, values.get("key")).await.is_err());
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_missing_page_is_located_again_until_the_shard_reports_a_replace_or_a_delete() {
     let (fake, _client, values) = cold_cluster(Options::default()).await;
     for replacement in [Some("new"), None] {

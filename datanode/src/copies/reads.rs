@@ -5,12 +5,12 @@
 //! module charges each page to a budget of its own.
 
 use crate::{
-    calls::refusals,
+    calls::{deadlines::DEADLINE_MAX, refusals},
     commit::confirm::Attestor,
-    durable::{budget::ByteBudget, chunks, reporter::Reporter},
+    durable::{budget::ByteBudget, chunks, fetch, queued::QueuedRead, reporter::Reporter},
     journal::Journal,
     memory::store::Store,
-    staging::{PageKey, Staging},
+    staging::{PageKey, ReadPlan, Staging},
 };
 use bytes::Bytes;
 use futures::{
@@ -20,6 +20,7 @@ use futures::{
 use quarry_proto::{convert::required, refusal::Refusal, v1};
 use quarry_wire::{
     attestation::Attestation,
+    ids::Incarnation,
     page::{Content, Page, PageName},
 };
 use std::sync::Arc;
@@ -76,37 +77,54 @@ impl PageReader {
 
     /// Streams the requested bytes, or a single part that says where they are staged or that the page is missing.
     pub(crate) async fn stream(
-        &self,
+        self: &Arc<Self>,
         request: v1::ReadPageRequest,
         requester: Requester,
         deadline: Instant,
     ) -> Result<PageStream, Refusal> {
         let name: PageName = required("name", request.name)?.try_into()?;
         let incarnation = self.store.journal_incarnation()?;
-        let options = match request.options {
-            Some(options) if requester == Requester::Client => options,
-            _ => v1::ReadOptions::default(),
-        };
+        let mut options = request.options.unwrap_or_default();
+        if requester == Requester::Cluster {
+            options = v1::ReadOptions { notice_ms: options.notice_ms, ..Default::default() };
+        }
         self.staging.release(&options.released);
-        let missing = || Ok(stream::iter([Ok(v1::PagePart { missing: true, ..Default::default() })]).boxed());
+
         // The area may still have a page that the journal has forgotten or found damaged.
         let Some(content) = self.journal.content(&name) else {
             self.report_missing(&name, requester);
-            return missing();
+            return Ok(missing());
         };
         let key = PageKey::Journal { name: name.clone(), bytes: content.payload_bytes, crc: content.payload_crc };
         let plan = self.staging.plan(key, &options, deadline).await?;
-        let mut page_lock = self.staging.lock_page(&plan, deadline).await?;
+
+        let queued = QueuedRead::new(Arc::clone(&self.journal.read_activity), &options, deadline);
+        let read = Arc::clone(self).deliver(Page { name, content }, incarnation, plan, requester, queued.clone());
+        let notice = v1::PagePart { queued: true, ..Default::default() };
+        queued.reply(Box::pin(read), notice, timed_out, |refusal| Err(refusal.into())).await
+    }
+
+    async fn deliver(
+        self: Arc<Self>,
+        Page { name, content }: Page,
+        incarnation: Incarnation,
+        plan: ReadPlan,
+        requester: Requester,
+        queued: QueuedRead,
+    ) -> Result<PageStream, Refusal> {
+        let mut page_lock = self.staging.lock_page(&plan, queued.end).await?;
         let (delivery, permit) = match plan.answer_cached(&mut page_lock).await {
             Some(delivery) => (delivery, None),
-            None => match self.read(&name, requester, deadline).await?.filter(|it| it.content == content) {
+            None => match self.read(&name, requester, queued.end).await?.filter(|it| it.content == content) {
                 Some(payload) => (plan.answer(payload.bytes, content.payload_crc).await, Some(payload.permit)),
-                None => return missing(),
+                None => return Ok(missing()),
             },
         };
         drop(page_lock);
+
         let attestation = Attestation::of_page(&Page { name, content }, self.attestor.node(), incarnation);
-        let (chunk, rest) = chunks::split(delivery.bytes, permit, deadline);
+        let stall_max = if requester == Requester::Client { chunks::STALL_MAX } else { fetch::STALL_MAX };
+        let (chunk, rest) = chunks::split(delivery.bytes, permit, queued, stall_max);
         let first = v1::PagePart {
             attested: self.attestor.sign_leaves(&attestation.leaves_of_read(plan.range().zip(delivery.range_crc))),
             incarnation: Some(incarnation.into()),
@@ -114,6 +132,8 @@ impl PageReader {
             chunk,
             range_crc: delivery.range_crc,
             staged: delivery.staged,
+            queued: false,
+            skipped: delivery.skipped,
         };
         let rest = rest.map_ok(|chunk| v1::PagePart { chunk, ..Default::default() });
         Ok(stream::iter([Ok(first)]).chain(rest).boxed())
@@ -132,8 +152,8 @@ impl PageReader {
         };
         if let Some(content) = self.journal.content(name) {
             let permit = budget.take(content.payload_bytes, deadline).await?;
-            let read = timeout_at(deadline, self.journal.read(name)).await;
-            let read = read.map_err(|_| refusals::not_ready("the page was not read before the deadline", 100))?;
+            let read = timeout_at(deadline.min(Instant::now() + DEADLINE_MAX), self.journal.read(name)).await;
+            let read = read.map_err(|_| timed_out())?;
             match read.map_err(|error| refusals::not_ready(&error.to_string(), 1_000))? {
                 Some((content, bytes)) => return Ok(Some(Payload { content, bytes, permit })),
                 None => self.reporter.check_damage(),
@@ -149,4 +169,12 @@ impl PageReader {
             self.reporter.missing(name.clone());
         }
     }
+}
+
+fn missing() -> PageStream {
+    stream::iter([Ok(v1::PagePart { missing: true, ..Default::default() })]).boxed()
+}
+
+fn timed_out() -> Refusal {
+    refusals::not_ready("the page was not read before the deadline", 100)
 }

@@ -1,5 +1,6 @@
 //! Sends a page as a stream of chunks, and abandons a stream whose receiver stalls.
 
+use super::queued::QueuedRead;
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _, stream};
 use std::time::Duration;
@@ -9,16 +10,17 @@ use tokio::{
 };
 use tonic::Status;
 
-/// Payload bytes per message.
-const CHUNK_BYTES: usize = 256 << 10;
-/// How long a receiver may take to accept one chunk.
-const STALL_MAX: Duration = Duration::from_secs(5);
+/// Payload bytes per message. A receiver sees progress only in whole messages.
+const CHUNK_BYTES: usize = 64 << 10;
+/// How long a client may take to accept one chunk. It can then ask for the rest.
+pub(crate) const STALL_MAX: Duration = Duration::from_secs(5);
 
 /// Returns the first chunk of `page` and a stream of the others. `permit` is dropped together with the page.
 pub(crate) fn split<P: Send + 'static>(
     mut page: Bytes,
     permit: P,
-    deadline: Instant,
+    read: QueuedRead,
+    stall_max: Duration,
 ) -> (Bytes, impl Stream<Item = Result<Bytes, Status>> + use<P>) {
     let first = take_chunk(&mut page);
     let chunks = page.len().div_ceil(CHUNK_BYTES);
@@ -27,9 +29,10 @@ pub(crate) fn split<P: Send + 'static>(
     tokio::spawn(async move {
         let _permit = permit;
         for _ in 0..chunks {
-            let room = timeout_at(deadline.min(Instant::now() + STALL_MAX), sender.reserve()).await;
+            let room = timeout_at(read.end.min(Instant::now() + stall_max), sender.reserve()).await;
             let Ok(Ok(room)) = room else { return };
             room.send(Ok(take_chunk(&mut page)));
+            read.activity.record();
         }
     });
     // `take` ends a complete stream before this error, so it appears only if the task has given up.
@@ -46,11 +49,14 @@ fn take_chunk(page: &mut Bytes) -> Bytes {
 mod tests {
     use super::*;
     use crate::durable::budget::ByteBudget;
+    use quarry_proto::v1;
+    use std::sync::Arc;
 
     #[tokio::test(start_paused = true)]
     async fn a_stalled_stream_releases_its_budget_and_ends_with_an_error() {
         let (budget, deadline) = (ByteBudget::new(1 << 20), Instant::now() + 10 * STALL_MAX);
-        let (_, rest) = split(vec![0; 1 << 20].into(), budget.take(1 << 20, deadline).await.unwrap(), deadline);
+        let read = QueuedRead::new(Arc::default(), &v1::ReadOptions::default(), deadline);
+        let (_, rest) = split(vec![0; 1 << 20].into(), budget.take(1 << 20, deadline).await.unwrap(), read, STALL_MAX);
         assert!(budget.take(1, Instant::now() + STALL_MAX / 2).await.is_err());
         assert!(budget.take(1, Instant::now() + STALL_MAX).await.is_ok());
         assert_eq!(rest.map(|chunk| chunk.is_ok()).collect::<Vec<_>>().await, [true, false]);

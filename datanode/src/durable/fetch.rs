@@ -21,8 +21,13 @@ use quarry_wire::{
     page::Page,
     signed::Signed,
 };
-use tokio::time::Instant;
+use std::time::Duration;
+use tokio::time::{Instant, timeout_at};
 use tonic::{Status, Streaming};
+
+/// How long a fetch may pause. All fetches from one node share a connection, which competes with every writer's.
+pub(crate) const STALL_MAX: Duration = Duration::from_secs(20);
+const NOTICE_MS: u32 = 2_000;
 
 /// Why a page was not copied.
 #[derive(Debug, thiserror::Error)]
@@ -55,12 +60,13 @@ pub(crate) async fn address(cluster: &ClusterSync, source: NodeId, deadline: Ins
     cluster.address_of(source, deadline).await.ok_or(FetchError::NoAddress)
 }
 
-/// A page whose first part has arrived.
+/// A page whose first part has arrived. Its fetch outlasts the deadline while parts keep arriving.
 pub(crate) struct Incoming<'a> {
     source: NodeId,
     page: &'a Page,
     first: v1::PagePart,
     rest: Streaming<v1::PagePart>,
+    deadline: Instant,
 }
 
 impl<'a> Incoming<'a> {
@@ -73,10 +79,11 @@ impl<'a> Incoming<'a> {
         page: &'a Page,
         deadline: Instant,
     ) -> Result<Self, FetchError> {
-        let request = with_timeout(v1::ReadPageRequest { name: Some((&page.name).into()), options: None }, deadline);
+        let options = Some(v1::ReadOptions { notice_ms: NOTICE_MS, ..Default::default() });
+        let request = with_timeout(v1::ReadPageRequest { name: Some((&page.name).into()), options }, deadline);
         let mut rest = meta_client::journal(peers, source, address)?.fetch_page(request).await?.into_inner();
-        let first = rest.message().await?.filter(|part| !part.missing).ok_or(FetchError::Missing)?;
-        Ok(Self { source, page, first, rest })
+        let first = next_part(&mut rest, deadline).await?.filter(|part| !part.missing).ok_or(FetchError::Missing)?;
+        Ok(Self { source, page, first, rest, deadline })
     }
 
     pub(crate) fn attestation(&self) -> Result<SourceAttestation, FetchError> {
@@ -91,9 +98,19 @@ impl<'a> Incoming<'a> {
         let mut next = Some(self.first);
         while let Some(part) = next {
             payload.split_off_mut(..part.chunk.len()).ok_or(FetchError::OtherPage)?.copy_from_slice(&part.chunk);
-            next = self.rest.message().await?;
+            next = next_part(&mut self.rest, self.deadline.max(Instant::now() + STALL_MAX)).await?;
         }
         if payload.is_empty() { Ok(()) } else { Err(FetchError::OtherPage) }
+    }
+}
+
+/// The next part that is no notice.
+async fn next_part(parts: &mut Streaming<v1::PagePart>, deadline: Instant) -> Result<Option<v1::PagePart>, FetchError> {
+    loop {
+        let part = timeout_at(deadline, parts.message()).await.map_err(|_| FetchError::DeadlineExceeded)??;
+        if !part.as_ref().is_some_and(|part| part.queued) {
+            return Ok(part);
+        }
     }
 }
 

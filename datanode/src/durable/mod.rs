@@ -8,6 +8,7 @@
 //! | `positions` | storing a position in each shard's history |
 //! | `writes` | journaling the frames of a commit |
 //! | `chunks` | splitting a page into a stream |
+//! | `queued` | keeping a read waiting while its queue advances |
 //! | `fetch` | receiving a page from another holder |
 //! | `repairs` | copying pages from other nodes |
 //! | `upkeep` | status, fault reports and the scrub |
@@ -19,6 +20,7 @@ pub(crate) mod fetch;
 pub(crate) mod folder;
 pub mod offer;
 pub(crate) mod positions;
+pub(crate) mod queued;
 pub(crate) mod repairs;
 pub(crate) mod reporter;
 pub(crate) mod upkeep;

@@ -155,20 +155,26 @@ impl Repairer {
         let page = repair.copy.clone();
         let _permit = self.budget.take(page.content.payload_bytes, deadline).await?;
         let reservation = self.journal.reserve(page.content.payload_bytes, 1)?;
-        let fetched = timeout_at(deadline, self.fetch(repair, deadline)).await;
-        let mut batch = fetched.map_err(|_| FetchError::DeadlineExceeded)??;
+        let begun = timeout_at(deadline, self.begin_fetch(repair, deadline)).await;
+        let (mut batch, incoming) = begun.map_err(|_| FetchError::DeadlineExceeded)??;
+
+        // On a full link, all pages of a request may be half done at its deadline. They go on, and are offered late.
+        incoming.receive(batch.payload_mut(&page)).await?;
         let batch = spawn_blocking(move || batch.push(page, |_| {}).map(|()| batch)).await??;
         Ok(self.journal.append(batch, &reservation).await?)
     }
 
-    /// Receives the payload into the buffer of a new batch.
-    async fn fetch(&self, repair: &Repair, deadline: Instant) -> Result<Batch, FetchError> {
+    /// Takes a batch for the payload, and requests the page.
+    async fn begin_fetch<'a>(
+        &self,
+        repair: &'a Repair,
+        deadline: Instant,
+    ) -> Result<(Batch, Incoming<'a>), FetchError> {
         let address = fetch::address(&self.cluster, repair.source, deadline).await?;
-        let mut batch = self.journal.batch(repair.copy.content.payload_bytes, 1).await;
+        let batch = self.journal.batch(repair.copy.content.payload_bytes, 1).await;
         let incoming = Incoming::request(&self.peers, repair.source, &address, &repair.original, deadline).await?;
         incoming.attestation()?.verify(&self.cluster, deadline).await?;
-        incoming.receive(batch.payload_mut(&repair.copy)).await?;
-        Ok(batch)
+        Ok((batch, incoming))
     }
 }
 

@@ -17,6 +17,7 @@ use crate::entropy;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quarry_encryption::{KeyStore, Usage};
+use quarry_fabric::Activity;
 use quarry_wire::page::{Content, Page, PageName};
 use std::{
     path::Path,
@@ -42,6 +43,8 @@ pub struct Journal {
     contents: Arc<Contents>,
     in_flight: Arc<Semaphore>,
     reads: Arc<Semaphore>,
+    /// Records each page that is read, even if its caller has gone.
+    pub(crate) read_activity: Arc<Activity>,
     /// Declared before `_thread`, because dropping the last sender stops the thread.
     requests: mpsc::Sender<Request>,
     _thread: Arc<ThreadExit>,
@@ -77,6 +80,7 @@ impl Journal {
             contents,
             in_flight: Arc::new(Semaphore::new(IN_FLIGHT_BYTES_MAX as usize)),
             reads: Arc::new(Semaphore::new(READS_MAX)),
+            read_activity: Arc::default(),
             requests,
             _thread: Arc::new(ThreadExit(exited.into())),
         })
@@ -124,7 +128,13 @@ impl Journal {
     /// As [`Contents::read`].
     pub async fn read(&self, name: &PageName) -> Result<Option<(Content, Bytes)>> {
         let name = name.clone();
-        let page = self.read_with(move |contents| contents.read(&name)).await?;
+        let activity = Arc::clone(&self.read_activity);
+        let read = move |contents: &Contents| {
+            let page = contents.read(&name)?;
+            activity.record();
+            Ok(page)
+        };
+        let page = self.read_with(read).await?;
         if page.is_none() {
             self.record_damage().await;
         }

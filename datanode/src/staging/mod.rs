@@ -13,4 +13,4 @@ mod reads;
 mod table;
 
 pub(crate) use area::PageKey;
-pub(crate) use reads::{Delivery, Staging};
+pub(crate) use reads::{Delivery, ReadPlan, Staging};

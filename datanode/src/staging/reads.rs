@@ -48,6 +48,8 @@ pub(crate) struct ReadPlan {
     key: PageKey,
     page_bytes: usize,
     range: Option<Range<usize>>,
+    /// How many of the wanted bytes the reader has already.
+    known_bytes: usize,
     received: Instant,
     /// Set if the read goes through the area.
     area: Option<Arc<Area>>,
@@ -62,6 +64,8 @@ pub(crate) struct Delivery {
     pub(crate) range_crc: Option<u32>,
     /// The bytes to stream. Empty if they are staged.
     pub(crate) bytes: Bytes,
+    /// How many wanted bytes precede them.
+    pub(crate) skipped: u64,
     pub(crate) staged: Option<v1::StagedPage>,
 }
 
@@ -91,7 +95,12 @@ impl Staging {
         let received = Instant::now();
         let (PageKey::Journal { bytes: page_bytes, .. } | PageKey::Origin { bytes: page_bytes, .. }) = key;
         let range = requested_range(options, page_bytes)?;
-        let is_small = range.as_ref().map_or(page_bytes, |range| range.len() as u64) <= STREAMED_BYTES_MAX;
+        let wanted_bytes = range.as_ref().map_or(page_bytes, |range| range.len() as u64);
+        if options.received > wanted_bytes {
+            return Err(Refusal::malformed("received", format_args!("at most {wanted_bytes}"), options.received));
+        }
+
+        let is_small = wanted_bytes <= STREAMED_BYTES_MAX;
         let access = match &self.area {
             // A card may take long to register, and the stream needs time too.
             Some(area) if options.by_rdma && !is_small => {
@@ -106,7 +115,15 @@ impl Staging {
         // A small range is streamed, but its page is cached for the next range.
         let uses_area = access.is_some() || (is_small && range.is_some());
         let area = if uses_area { self.area.clone() } else { None };
-        Ok(ReadPlan { key, page_bytes: length(page_bytes), range, received, area, access })
+        Ok(ReadPlan {
+            key,
+            page_bytes: length(page_bytes),
+            range,
+            known_bytes: length(options.received),
+            received,
+            area,
+            access,
+        })
     }
 
     /// Waits until no other request is bringing the same page into the area.
@@ -182,7 +199,7 @@ impl ReadPlan {
             }
         };
         metrics::looked_up(Lookup::Hit);
-        Some(Delivery { page_crc: held.placed.crc, range_crc, bytes, staged: self.hand_over(area, held) })
+        Some(Delivery { page_crc: held.placed.crc, range_crc, bytes, skipped: 0, staged: self.hand_over(area, held) })
     }
 
     /// Answers with a `page` that was just read and verified, and keeps it in the area if there is room.
@@ -198,7 +215,16 @@ impl ReadPlan {
         }
         let wanted = page.slice(self.wanted());
         let range_crc = if self.range.is_some() { Some(journal::checksum(&wanted)) } else { None };
-        Delivery { page_crc, range_crc, bytes: if staged.is_some() { Bytes::new() } else { wanted }, staged }
+        if staged.is_some() {
+            return Delivery { page_crc, range_crc, bytes: Bytes::new(), skipped: 0, staged };
+        }
+        Delivery {
+            page_crc,
+            range_crc,
+            bytes: wanted.slice(self.known_bytes..),
+            skipped: self.known_bytes as u64,
+            staged,
+        }
     }
 
     /// Gives the ticket to the reader, or releases it if the bytes are streamed.
@@ -213,7 +239,7 @@ impl ReadPlan {
         let duration = held.issued - self.received + TICKET_DURATION;
         Some(v1::StagedPage {
             ticket: held.ticket.0,
-            duration_ms: u64::try_from(duration.as_millis()).expect("a call lasts at most a minute"),
+            duration_ms: u64::try_from(duration.as_millis()).expect("a call lasts at most an hour"),
             provider: access.provider.clone(),
             address: access.address.as_bytes().to_vec().into(),
             start: access.base + (held.placed.offset + self.wanted().start) as u64,

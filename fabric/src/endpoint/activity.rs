@@ -28,7 +28,8 @@ impl Activity {
         Some(self.created + Duration::from_nanos(nanos))
     }
 
-    pub(crate) fn record(&self) {
+    /// Records a success. Endpoints do so themselves; other queues call this to use [`Wait::run`](crate::Wait::run).
+    pub fn record(&self) {
         let nanos = u64::try_from(self.created.elapsed().as_nanos() + 1).unwrap_or(u64::MAX);
         self.last.fetch_max(nanos, Ordering::Relaxed);
     }

@@ -10,7 +10,7 @@ use crate::{
     boxed,
     endpoints::buffers::Buffer,
     error::GetError,
-    limits::TimeLimit,
+    limits::{TimeLimit, patience::Patience},
     metrics,
     objects::{
         Objects,
@@ -75,12 +75,12 @@ impl PageReader {
             return self.read_origin(etag, page, limit).await;
         }
         // The first pass waits for no holder, because the origin may have the object by now.
-        let deadline = limit.step();
+        let patience = Patience::moving(limit);
         let mut waits_for_holders = false;
         loop {
             // A success, a failed call and a fabric error end the read. After any other error, the shard tells whether
             // the object was deleted, or can be read from the origin.
-            let error = match self.read_cluster(page, into, waits_for_holders, deadline).await {
+            let error = match self.read_cluster(page, into, waits_for_holders, &patience).await {
                 Err(error) if !matches!(error, ObjectError::Call(_) | ObjectError::Get(GetError::Fabric(_))) => error,
                 result => return result,
             };
@@ -98,7 +98,7 @@ impl PageReader {
                 let etag = if current.cached { &etag } else { self.origin_etag.get_or_init(|| etag) };
                 return self.read_origin(etag, page, limit).await;
             }
-            if waits_for_holders || !error.is_retryable() || Instant::now() >= deadline {
+            if waits_for_holders || !error.is_retryable() || patience.left().is_zero() {
                 return Err(error);
             }
             waits_for_holders = true;
@@ -127,7 +127,7 @@ impl PageReader {
         page: &PageRequest,
         into: &mut Option<Buffer>,
         waits_for_holders: bool,
-        deadline: Instant,
+        patience: &Patience,
     ) -> Result<PageBytes, ObjectError> {
         let key = &self.stat.key;
         let number = page.number;
@@ -136,10 +136,10 @@ impl PageReader {
             key: self.page_key(number),
             access: if self.objects.options.read_once { Access::Scan } else { page.access },
             range: if page.is_ranged { Some(page.wanted.clone()) } else { None },
-            located: if waits_for_holders { None } else { Box::pin(self.located(page, deadline)).await },
+            located: if waits_for_holders { None } else { Box::pin(self.located(page, patience.deadline())).await },
             waits_for_holders,
         };
-        match Box::pin(self.objects.shared.reader.get_page(get, into, deadline)).await {
+        match Box::pin(self.objects.shared.reader.get_page(get, into, patience)).await {
             Ok(Some(found)) => self.check_length(number, found),
             Ok(None) | Err(GetError::Lost { .. }) => Err(ObjectError::Lost { key: key.clone(), page: number }),
             Err(GetError::Waiting { holders }) => Err(ObjectError::Waiting { key: key.clone(), page: number, holders }),
@@ -167,9 +167,9 @@ impl PageReader {
         let layout = self.layout.layout();
         let result = if self.layout.table().is_some() {
             let bytes = self.layout.page(page.number);
-            Box::pin(table::read_from_origin(&self.objects, (&self.stat, etag), layout, bytes, limit.step())).await
+            Box::pin(table::read_from_origin(&self.objects, (&self.stat, etag), layout, bytes, limit)).await
         } else {
-            self.objects.origin().read(&self.stat.key, etag, layout, page.number, range, limit.step()).await
+            self.objects.origin().read(&self.stat.key, etag, layout, page.number, range, limit).await
         };
         match &result {
             Ok(found) => metrics::record_page_read("origin", found.bytes.len() as u64),

@@ -7,6 +7,7 @@
 use crate::{
     checksum,
     error::untrusted,
+    limits::TimeLimit,
     objects::{Objects, error::ObjectError, put::session::PutSession, types::ObjectStat},
     read::PageBytes,
 };
@@ -51,14 +52,14 @@ pub(super) async fn read_from_origin(
     (stat, etag): (&ObjectStat, &str),
     layout: Layout,
     bytes: Range<u64>,
-    deadline: Instant,
+    limit: TimeLimit,
 ) -> Result<PageBytes, ObjectError> {
     let page_bytes = bytes.end - bytes.start;
     let mut all = Vec::with_capacity(usize::try_from(page_bytes).expect("a page fits in memory"));
     for number in layout.pages_of(bytes.clone()) {
         let page = layout.page(number);
         let wanted = bytes.start.max(page.start) - page.start..bytes.end.min(page.end) - page.start;
-        let found = objects.origin().read(&stat.key, etag, layout, number, Some(&wanted), deadline).await?;
+        let found = objects.origin().read(&stat.key, etag, layout, number, Some(&wanted), limit).await?;
         all.extend_from_slice(&found.bytes[found.indices(&wanted)]);
     }
     Ok(PageBytes { page_crc: checksum::of(&all), bytes: all.into(), offset: 0, page_bytes })

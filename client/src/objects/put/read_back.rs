@@ -4,6 +4,7 @@
 use super::session::PutSession;
 use crate::{
     error::GetError,
+    limits::patience::Patience,
     read::{Access, PageGet},
     shared::Shared,
 };
@@ -26,5 +27,5 @@ pub(crate) async fn page(
         located: None,
         waits_for_holders: true,
     };
-    Ok(Box::pin(shared.reader.get_page(get, &mut None, deadline)).await?.map(|page| page.bytes))
+    Ok(Box::pin(shared.reader.get_page(get, &mut None, &Patience::fixed(deadline))).await?.map(|page| page.bytes))
 }

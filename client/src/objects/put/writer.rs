@@ -295,13 +295,17 @@ impl ObjectWriter {
     /// Grows the buffer in at most two steps to a whole page.
     fn grow_buffer(&mut self, bytes: usize) {
         let is_small = self.next == 0 && self.buffer.len() + bytes <= BUFFER_BYTES_FIRST;
+        if !is_small && self.buffer.capacity() < PAGE_BYTES {
+            let begun = mem::replace(&mut self.buffer, self.objects.shared.objects.page_buffers.take());
+            self.buffer.extend_from_slice(&begun);
+        }
         self.buffer.reserve_exact(if is_small { BUFFER_BYTES_FIRST } else { PAGE_BYTES } - self.buffer.len());
     }
 
     #[boxed]
     async fn flush(&mut self, limit: TimeLimit) -> Result<(), ObjectError> {
-        let page = mem::take(&mut self.buffer);
-        self.append(Source::Memory(page.into()), limit).await
+        let page = self.objects.shared.objects.page_buffers.freeze(mem::take(&mut self.buffer));
+        self.append(Source::Memory(page), limit).await
     }
 
     #[boxed]

@@ -5,19 +5,22 @@
 //! needs no lease, because a page never changes.
 //!
 //! The holder either *stages* the page in memory for a one-sided read (`staged.rs`), or *streams* it over gRPC. If a
-//! staged read fails, the request is repeated as a stream.
+//! staged read fails, the rest is requested as a stream.
 
 use crate::{
     endpoints::buffers::Buffer,
     error::CallError,
+    limits::patience::Patience,
     read::{
-        check::{CopyError, check_payload},
+        check::CopyError,
         staged::{Partial, Staged, StagedRead, StagedReader},
+        streamed::{Receiver, StreamError},
     },
-    session::{control, control::Control, retry::Fault},
+    session::{control, control::Control},
 };
 use bytes::Bytes;
 use quarry_cluster::with_timeout;
+use quarry_fabric::Wait;
 use quarry_proto::v1;
 use quarry_wire::{
     attestation::{Attestation, AttestationBatch},
@@ -25,8 +28,10 @@ use quarry_wire::{
     page::Page,
 };
 use std::{ops::Range, sync::Arc, time::Duration};
-use tokio::time::{Instant, timeout_at};
-use tonic::Streaming;
+use tokio::time::Instant;
+
+/// A data node accepts no longer timeout.
+const CALL_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
 /// One attempt to read `page` from `node`.
 pub(crate) struct PageRead<'a> {
@@ -36,12 +41,13 @@ pub(crate) struct PageRead<'a> {
     pub(crate) page: &'a Page,
     /// Lies within the page. `None` for all of it.
     pub(crate) range: Option<Range<u64>>,
-    /// How long the holder may take for its reply, and then pause in its transfer.
+    /// How long the holder may show no progress.
     pub(crate) stall_timeout: Duration,
-    /// The end of this holder's share of the time.
+    /// This holder's share of the time without progress.
+    pub(crate) share: Duration,
+    /// The end of its share of the whole call. A read by RDMA may outlast it, because it pauses for other holders.
     pub(crate) until: Instant,
-    /// The end of the call. A read by RDMA may outlast the share, because other holders can continue it.
-    pub(crate) deadline: Instant,
+    pub(crate) patience: &'a Patience,
 }
 
 impl PageRead<'_> {
@@ -52,17 +58,21 @@ impl PageRead<'_> {
         partial: &mut Partial,
         mut into: Option<&mut Buffer>,
     ) -> Result<Option<Bytes>, CopyError> {
-        if self.staged.is_preferred(self.node, self.wanted_bytes()) {
+        if self.staged.is_preferred(self.node, self.wanted_bytes(), partial) {
             match self.attempt(true, partial, into.as_deref_mut()).await? {
                 Staged::Done(bytes) => return Ok(Some(bytes)),
                 Staged::Paused => return Ok(None),
                 Staged::Failed => {}
             }
         }
-        match self.attempt(false, partial, into).await? {
-            Staged::Done(bytes) => Ok(Some(bytes)),
-            Staged::Paused | Staged::Failed => Err(self.unreachable(&"it staged the page instead of streaming it")),
+
+        // A stream that continues damaged bytes fails. The second one has the whole page.
+        for _ in 0..2 {
+            if let Staged::Done(bytes) = self.attempt(false, partial, into.as_deref_mut()).await? {
+                return Ok(Some(bytes));
+            }
         }
+        Err(self.unreachable(&"it staged the page instead of streaming it"))
     }
 
     fn wanted_bytes(&self) -> u64 {
@@ -75,14 +85,18 @@ impl PageRead<'_> {
         partial: &mut Partial,
         into: Option<&mut Buffer>,
     ) -> Result<Staged<Bytes>, CopyError> {
-        let (options, sent) = self.staged.begin(self.node, by_rdma, self.range.as_ref());
+        let (options, sent) = self.staged.begin(self.node, by_rdma, self.range.as_ref(), partial, self.patience);
         let request = v1::ReadPageRequest { name: Some((&self.page.name).into()), options: Some(options) };
-        let request = with_timeout(request, self.until);
+        let request = with_timeout(request, self.until.min(Instant::now() + CALL_TIMEOUT_MAX));
         let open = |link| async move { control::journal(link).read_page(request).await };
-        let stream = self.control.open_stream(self.node, "ReadPage", self.until, open);
-        let stream = timeout_at(self.next_deadline(), stream).await.unwrap_or(Err(Fault::TimedOut));
+        let wait = Wait::until(self.until).or_stalled_for(self.stall_timeout.min(self.share));
+        let receiver = Receiver::new(self.staged, self.node, self.patience, wait);
+        let stream =
+            receiver.wait_for(Box::pin(self.control.open_stream(self.node, "ReadPage", self.until, open))).await;
         let mut stream = stream.map_err(|fault| self.unreachable(&fault))?;
-        let first = self.next(&mut stream).await?.ok_or_else(|| self.unreachable(&"the stream is empty"))?;
+
+        let first = receiver.next(&mut stream).await.map_err(|fault| self.unreachable(&fault))?;
+        let first = first.ok_or_else(|| self.unreachable(&"the stream is empty"))?;
         if first.missing {
             return Err(CopyError::Missing { node: self.node });
         }
@@ -96,60 +110,26 @@ impl PageRead<'_> {
                 return Ok(Staged::Failed);
             }
             // A dead fabric must leave the stream half of this holder's time.
-            let stall_timeout = self.stall_timeout.min(self.until.saturating_duration_since(Instant::now()) / 2);
-            let read = StagedRead { node: self.node, staged, sent, len, crc, until: self.deadline, stall_timeout };
+            let stall_timeout = self.stall_timeout.min(self.share.min(self.until - Instant::now()) / 2);
+            let read = StagedRead { node: self.node, staged, sent, len, crc, patience: self.patience, stall_timeout };
             return Ok(self.staged.read(&read, partial, into).await);
         }
-        *partial = Partial::default();
-        if let Some(buffer) = into {
-            self.receive(first, &mut stream, &mut buffer.bytes()[..len], crc).await?;
-            return Ok(Staged::Done(Bytes::new()));
-        }
-        let is_whole = first.range_crc.is_none();
-        let mut owned = vec![0; len];
-        self.receive(first, &mut stream, &mut owned, crc).await?;
+
         // An older holder ignores the range.
-        let kept = match &self.range {
-            Some(range) if is_whole => index(range.start)..index(range.end),
-            _ => 0..len,
-        };
-        Ok(Staged::Done(Bytes::from(owned).slice(kept)))
-    }
-
-    /// Fills `payload`, which has the signed length, and compares it with the signed `crc`.
-    async fn receive(
-        &self,
-        first: v1::PagePart,
-        stream: &mut Streaming<v1::PagePart>,
-        payload: &mut [u8],
-        crc: u32,
-    ) -> Result<(), CopyError> {
-        let mut part = Some(first);
-        let mut filled = 0;
-        while let Some(v1::PagePart { chunk, .. }) = part {
-            let Some(target) = payload.get_mut(filled..filled + chunk.len()) else {
-                return Err(self.corrupt(format!("the page is longer than the signed {} bytes", payload.len())));
-            };
-            target.copy_from_slice(&chunk);
-            filled += chunk.len();
-            part = self.next(stream).await?;
+        let kept = if first.range_crc.is_none() { self.range.clone() } else { None };
+        match receiver.receive((first, stream), (len, crc), partial, into).await {
+            Ok(received) => Ok(received.map(|bytes| match kept {
+                Some(range) => bytes.slice(index(range.start)..index(range.end)),
+                None => bytes,
+            })),
+            Err(StreamError::Broken(fault)) => Err(self.unreachable(&fault)),
+            Err(StreamError::Corrupt(what)) => Err(self.corrupt(what)),
         }
-        check_payload(&payload[..filled], payload.len() as u64, crc).map_err(|what| self.corrupt(what))
-    }
-
-    async fn next(&self, stream: &mut Streaming<v1::PagePart>) -> Result<Option<v1::PagePart>, CopyError> {
-        match timeout_at(self.next_deadline(), stream.message()).await {
-            Ok(part) => part.map_err(|status| self.unreachable(&Fault::of(&status))),
-            Err(_) => Err(self.unreachable(&Fault::TimedOut)),
-        }
-    }
-
-    fn next_deadline(&self) -> Instant {
-        self.until.min(Instant::now() + self.stall_timeout)
     }
 
     async fn check_signature(&self, first: &v1::PagePart, range: Option<(Range<u64>, u32)>) -> Result<(), CopyError> {
-        let signed = self.control.with_refreshed_view(self.until, |view| view.statement(&first.attested)).await;
+        let until = self.until.min(Instant::now() + self.share);
+        let signed = self.control.with_refreshed_view(until, |view| view.statement(&first.attested)).await;
         let signed: AttestationBatch = signed.map_err(|error| match error {
             CallError::Untrusted { why } => self.corrupt(why),
             other => self.unreachable(&other),

@@ -12,6 +12,7 @@ use crate::{
     checksum,
     endpoints::transfer_time,
     error::GetError,
+    limits::patience::Patience,
     read::{
         check::CopyError,
         pending::{PendingGet, State, VerifiedValue, check_fit, final_error},
@@ -37,10 +38,7 @@ use std::{
     },
     time::Duration,
 };
-use tokio::{
-    sync::Semaphore,
-    time::{Instant, timeout_at},
-};
+use tokio::{sync::Semaphore, time::Instant};
 
 /// Maximum concurrent page reads of one client, and of one call.
 const READS_MAX: usize = 32;
@@ -104,14 +102,14 @@ impl JournalReader {
         namespace: NamespaceId,
         gets: &mut [PendingGet],
         round: u32,
-        deadline: Instant,
+        patience: &Patience,
     ) -> bool {
         let unfinished: Vec<&mut PendingGet> = gets.iter_mut().filter(|get| !get.is_done()).collect();
-        if unfinished.is_empty() || Instant::now() >= deadline {
+        if unfinished.is_empty() || patience.left().is_zero() {
             return false;
         }
         let keys: Vec<Key> = unfinished.iter().map(|get| get.key.clone()).collect();
-        let located = locate(&self.session.control, namespace, &keys, deadline).await;
+        let located = locate(&self.session.control, namespace, &keys, patience.deadline()).await;
         let mut reads = FuturesUnordered::new();
         for (get, located) in unfinished.into_iter().zip(located) {
             let Some(located) = readable(get, located) else { continue };
@@ -119,12 +117,12 @@ impl JournalReader {
                 reads.next().await;
             }
             let first = Choice::Numbered(self.rotation.fetch_add(1, Ordering::Relaxed));
-            reads.push(self.read(get, located, first, None, round, deadline));
+            reads.push(self.read(get, located, first, None, round, patience));
         }
         while reads.next().await.is_some() {}
         drop(reads);
         let pause = retry::pause(round).min(PAUSE_MAX);
-        let again = !gets.iter().all(PendingGet::is_done) && Instant::now() + pause < deadline;
+        let again = !gets.iter().all(PendingGet::is_done) && pause < patience.left();
         if again {
             self.session.control.pause(pause).await;
         }
@@ -141,14 +139,17 @@ impl JournalReader {
         get: &mut PendingGet,
         known: Option<Located>,
         range: Option<Range<u64>>,
-        deadline: Instant,
+        patience: &Patience,
     ) {
         let located = match known {
             Some(known) => Some(Ok(Some(known))),
-            None => locate(&self.session.control, namespace, slice::from_ref(&get.key), deadline).await.pop(),
+            None => {
+                locate(&self.session.control, namespace, slice::from_ref(&get.key), patience.deadline()).await.pop()
+            }
         };
         let is_wanted = |Located { status, .. }: &Located| match &range {
             Some(range) => range.end <= status.payload_bytes,
+            None if self.staged.traffic.avoids_memory() => true,
             None => status.resident.is_empty() && status.availability != Availability::Loading,
         };
         if let Some(located) = located
@@ -158,7 +159,7 @@ impl JournalReader {
             // All clients prefer the same holder, so that they share one read of its disk.
             let number = checksum::of(get.key.as_bytes()) as usize;
             let first = if range.is_some() { Choice::Numbered(number) } else { Choice::LeastBusy(number) };
-            self.read(get, located, first, range, 0, deadline).await;
+            self.read(get, located, first, range, 0, patience).await;
         }
     }
 
@@ -170,12 +171,12 @@ impl JournalReader {
         first: Choice,
         range: Option<Range<u64>>,
         round: u32,
-        deadline: Instant,
+        patience: &Patience,
     ) {
         let wanted_bytes = range.as_ref().map_or(located.status.payload_bytes, |range| range.end - range.start);
-        self.staged.prepare(wanted_bytes, deadline).await;
-        let permit = timeout_at(deadline, self.window.acquire()).await;
-        if permit.is_err() || Instant::now() >= deadline {
+        self.staged.prepare(wanted_bytes, patience.deadline()).await;
+        let permit = patience.behind(&self.staged.traffic.reads, self.window.acquire()).await;
+        if permit.is_none() || patience.left().is_zero() {
             get.last.get_or_insert(CopyError::WindowFull);
             return;
         }
@@ -185,22 +186,24 @@ impl JournalReader {
         let mut corrupt = 0;
         let stall_timeout = stall_timeout(options.attempt_timeout + transfer_time(len), round);
         let mut partial = Partial::default();
+        let mut furthest = 0;
         let mut untried: VecDeque<_> = pages.iter().collect();
         while let Some(holder @ (node, page)) = untried.pop_front() {
             let _busy = self.count_read(*node);
             let now = Instant::now();
             // Each holder gets an equal share of the time.
-            let until =
-                now + deadline.saturating_duration_since(now) / u32::try_from(untried.len() + 1).unwrap_or(u32::MAX);
+            let holders = u32::try_from(untried.len() + 1).unwrap_or(u32::MAX);
+            let share = patience.left() / holders;
+            let until = now + patience.end().saturating_duration_since(now) / holders;
             let staged = &self.staged;
             let range = range.clone();
-            let read = PageRead { control, staged, node: *node, page, range, stall_timeout, until, deadline };
+            let read = PageRead { control, staged, node: *node, page, range, stall_timeout, share, until, patience };
             let error = match read.read(&mut partial, get.into.as_mut()).await {
                 Ok(None) => {
-                    // The holder is slow. The other working ones are tried first, and no byte is read twice.
-                    let failed = self.failed.lock();
-                    let working = untried.iter().take_while(|(other, _)| !failed.contains_key(other)).count();
-                    untried.insert(working, holder);
+                    // The holder is slow. Another may continue, and no byte is sent twice.
+                    let better = untried.iter().take_while(|(other, _)| self.is_worth_a_move(*node, *other)).count();
+                    untried.insert(better, holder);
+                    furthest = furthest.max(partial.done);
                     continue;
                 }
                 Ok(Some(bytes)) => {
@@ -220,6 +223,14 @@ impl JournalReader {
                 self.failed.lock().insert(*node, Instant::now());
             }
             get.last = Some(error);
+
+            // A stream that broke after new bytes is worth continuing.
+            if partial.done > furthest {
+                furthest = partial.done;
+                untried.push_back(holder);
+            } else {
+                patience.record_failure();
+            }
         }
         if corrupt == status.journaled.len() {
             get.state = State::Done(Err(final_error(get.last.take())));
@@ -243,6 +254,14 @@ impl JournalReader {
         failed.retain(|_, at| at.elapsed() < SUSPECT_PERIOD);
         located.pages.sort_by_key(|(node, _)| failed.get(node).copied());
         located
+    }
+
+    /// Whether a slow read should continue at another holder, which must then read the page from its own disk. If reads
+    /// pile up there too, all links are full.
+    fn is_worth_a_move(&self, from: NodeId, to: NodeId) -> bool {
+        let reads = |node| self.busy.lock().get(&node).copied().unwrap_or(0);
+        let has_failed = self.failed.lock().contains_key(&to);
+        !has_failed && 2 * reads(to) < reads(from)
     }
 
     fn count_read(&self, node: NodeId) -> Busy<'_> {

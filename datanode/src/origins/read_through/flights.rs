@@ -12,8 +12,9 @@ use parking_lot::Mutex;
 use std::{collections::BTreeMap, panic::AssertUnwindSafe, sync::Arc};
 use tokio::time::{Instant, timeout_at};
 
-/// Flights outlive their callers, so the limits on calls do not bound them.
-const FLIGHTS_MAX: usize = 1024;
+/// Flights outlive their callers, so the limits on calls do not bound them. Most only wait in a queue, which
+/// must have room for eight pages of each rank.
+const FLIGHTS_MAX: usize = 16_384;
 
 type Flight<T> = Shared<BoxFuture<'static, Result<T, OriginCallError>>>;
 
@@ -53,6 +54,11 @@ impl<K: Ord + Clone + Send + 'static, T: Clone + Send + Sync + 'static> Flights<
         (timeout_at(deadline, flight).await.unwrap_or_else(|_| Err(timed_out().into())), is_shared)
     }
 
+    /// Whether a caller still waits for the flight under `key`.
+    pub(crate) fn is_awaited(&self, key: &K) -> bool {
+        self.0.lock().get(key).and_then(Shared::strong_count).is_some_and(|handles| handles > 1)
+    }
+
     fn spawn(&self, key: K, request: impl Future<Output = Result<T, OriginCallError>> + Send + 'static) -> Flight<T> {
         let flights = Arc::clone(&self.0);
         let task = tokio::spawn(async move {
@@ -83,6 +89,7 @@ mod tests {
     async fn a_flight_outlives_its_first_caller_and_serves_only_callers_that_it_fits() {
         let (flights, start) = (Flights::default(), Instant::now());
         assert!(matches!(flights.join(5, |_| true, slowly(Ok(1)), start + SECOND).await, (Err(_), false)));
+        assert!(!flights.is_awaited(&5));
         let join = |key, value| flights.join(key, |_| true, slowly(Ok(value)), start + 9 * SECOND);
         let results = tokio::join!(join(5, 2), join(4, 3), join(6, 4));
         assert!(matches!(results, ((Ok(1), true), (Ok(1), true), (Ok(4), false))));

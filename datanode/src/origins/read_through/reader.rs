@@ -7,15 +7,20 @@ use super::{
     page_cache::{PageCache, PageId},
 };
 use crate::{
-    durable::{budget::ByteBudget, chunks},
+    calls::refusals,
+    durable::{
+        budget::ByteBudget,
+        chunks,
+        queued::{QueuedRead, WAIT_MAX},
+    },
     journal,
     origins::{
-        failure::{OriginCallError, send},
+        failure::{OriginCallError, respond, send, timed_out},
         messages,
         metrics::{self, Lookup, Operation},
         namespaces::{Namespace, Namespaces, Scope},
     },
-    staging::{Delivery, PageKey, Staging},
+    staging::{Delivery, PageKey, ReadPlan, Staging},
 };
 use bytes::Bytes;
 use futures::{
@@ -23,6 +28,7 @@ use futures::{
     stream::{self, BoxStream},
 };
 use parking_lot::Mutex;
+use quarry_fabric::Wait;
 use quarry_origin::{FailureKind, HeadReply, OriginError, OriginTime};
 use quarry_proto::{objects, refusal::Refusal, v1};
 use quarry_wire::{ids::NamespaceId, object::ObjectKey};
@@ -32,11 +38,11 @@ use tokio::{
     task::spawn_blocking,
     time::{Instant, timeout},
 };
-use tonic::Status;
+use tonic::{Response, Status};
 
 /// Bytes of pages in memory that come from the cache. They have their own budget, so a slow origin does not delay them.
 const CACHE_BUDGET_BYTES: u32 = 16 << 20;
-/// How long a flight waits for its permits, and then for the origin. Its callers have their own deadlines.
+/// How long a flight waits in a queue that stands still, and then for the origin. Its callers have their own deadlines.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(20);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a flight waits for the cache's disk before it goes on without it.
@@ -163,27 +169,44 @@ impl ReadThrough {
         let etag = request.etag;
         let id = PageId { scope, key: key.clone(), etag: etag.clone(), offset, bytes };
         let plan = self.staging.plan(PageKey::Origin { scope, key, etag, offset, bytes }, &options, deadline).await?;
+        // Hits of the cache say nothing about a queue for the origin.
+        let queue = if self.pages.find(&id).is_some() { &self.cache_budget } else { &namespace.read_share };
+        let queued = QueuedRead::new(Arc::clone(&queue.activity), &options, deadline);
         if let Some(delivery) = plan.answer_cached(&mut None).await {
             metrics::page_lookup(Lookup::Hit);
-            return Ok(into_stream(delivery, (), deadline));
+            return Ok(into_stream(delivery, (), queued));
         }
-        let load = Arc::clone(self).load(namespace, id.clone());
-        let (page, is_shared) = self.loads.join(id.clone(), |running| *running == id, load, deadline).await;
+
+        let read = Arc::clone(self).deliver(namespace, id, plan, queued.clone());
+        let notice = v1::OriginPagePart { queued: true, ..Default::default() };
+        queued.reply(Box::pin(read), notice, || timed_out().into(), failed_part).await
+    }
+
+    async fn deliver(
+        self: Arc<Self>,
+        namespace: Arc<Namespace>,
+        id: PageId,
+        plan: ReadPlan,
+        queued: QueuedRead,
+    ) -> Result<PageStream, OriginCallError> {
+        let load = Arc::clone(&self).load(namespace, id.clone());
+        let (page, is_shared) = self.loads.join(id.clone(), |running| *running == id, load, queued.end).await;
         if is_shared {
             metrics::page_lookup(Lookup::Shared);
         }
         let LoadedPage { bytes, crc, permits } = page?;
         // The first caller of the flight copies the page into the area, and the others find it there.
-        let mut page_lock = self.staging.lock_page(&plan, deadline).await?;
+        let mut page_lock = self.staging.lock_page(&plan, queued.end).await?;
         let delivery = match plan.answer_cached(&mut page_lock).await {
             Some(delivery) => delivery,
             None => plan.answer(bytes, crc).await,
         };
-        Ok(into_stream(delivery, permits, deadline))
+        Ok(into_stream(delivery, permits, queued))
     }
 
     async fn load(self: Arc<Self>, namespace: Arc<Namespace>, id: PageId) -> Result<LoadedPage, OriginCallError> {
         if let Some(page) = self.load_cached(&id).await? {
+            self.cache_budget.activity.record();
             metrics::page_lookup(Lookup::Hit);
             return Ok(page);
         }
@@ -202,7 +225,7 @@ impl ReadThrough {
 
     async fn load_cached(&self, id: &PageId) -> Result<Option<LoadedPage>, Refusal> {
         let Some(page) = self.pages.find(id) else { return Ok(None) };
-        let permit = self.cache_budget.take(id.bytes, Instant::now() + QUEUE_TIMEOUT).await?;
+        let permit = self.take_room(&self.cache_budget, id).await?;
         // The allocator keeps freed memory per thread, and there are many more blocking threads than workers.
         let buffer = Vec::with_capacity(usize::try_from(id.bytes).expect("a page fits in memory"));
         let cache = Arc::clone(&self.pages);
@@ -215,10 +238,9 @@ impl ReadThrough {
     }
 
     async fn fetch(&self, namespace: &Namespace, id: &PageId) -> Result<LoadedPage, OriginCallError> {
-        let queued_until = Instant::now() + QUEUE_TIMEOUT;
-        let origin = namespace.client.get(queued_until).await?;
-        let share = namespace.read_share.take(id.bytes, queued_until).await?;
-        let permit = self.origin_budget.take(id.bytes, queued_until).await?;
+        let origin = namespace.client.get(Instant::now() + QUEUE_TIMEOUT).await?;
+        let share = self.take_room(&namespace.read_share, id).await?;
+        let permit = self.take_room(&self.origin_budget, id).await?;
         let read = origin.read(&id.key, &id.etag, id.offset..id.offset + id.bytes);
         let bytes = send(Operation::Read, Instant::now() + REQUEST_TIMEOUT, read).await.inspect_err(|error| {
             if error.kind == FailureKind::Changed {
@@ -230,14 +252,29 @@ impl ReadThrough {
             let why = format!("the origin sent {} bytes of a page of {}", bytes.len(), id.bytes);
             return Err(OriginError { kind: FailureKind::Unavailable, why }.into());
         }
+
+        namespace.read_share.activity.record();
+        self.origin_budget.activity.record();
         Ok(LoadedPage { crc: journal::checksum(&bytes), bytes, permits: Arc::new([share, permit]) })
+    }
+
+    /// Waits for room in `budget` while its queue advances. Fails if the flight's callers have all left by then.
+    async fn take_room(&self, budget: &ByteBudget, id: &PageId) -> Result<OwnedSemaphorePermit, Refusal> {
+        let permit =
+            budget.take(id.bytes, Wait::until(Instant::now() + WAIT_MAX).or_stalled_for(QUEUE_TIMEOUT)).await?;
+        if self.loads.is_awaited(id) { Ok(permit) } else { Err(refusals::not_ready("the read was abandoned", 0)) }
     }
 }
 
+fn failed_part(error: OriginCallError) -> Result<v1::OriginPagePart, Status> {
+    respond(Err(error), |failure| v1::OriginPagePart { failure, ..Default::default() }).map(Response::into_inner)
+}
+
 /// `permits` are dropped once the bytes are sent.
-fn into_stream(delivery: Delivery, permits: impl Send + 'static, deadline: Instant) -> PageStream {
-    let Delivery { page_crc: crc, range_crc, bytes, staged } = delivery;
-    let (chunk, rest) = chunks::split(bytes, permits, deadline);
+fn into_stream(delivery: Delivery, permits: impl Send + 'static, queued: QueuedRead) -> PageStream {
+    let Delivery { page_crc: crc, range_crc, bytes, skipped, staged } = delivery;
+    let (chunk, rest) = chunks::split(bytes, permits, queued, chunks::STALL_MAX);
     let rest = rest.map_ok(|chunk| v1::OriginPagePart { chunk, ..Default::default() });
-    stream::iter([Ok(v1::OriginPagePart { failure: None, crc, chunk, range_crc, staged })]).chain(rest).boxed()
+    let first = v1::OriginPagePart { failure: None, crc, chunk, range_crc, staged, queued: false, skipped };
+    stream::iter([Ok(first)]).chain(rest).boxed()
 }

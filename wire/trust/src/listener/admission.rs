@@ -185,6 +185,14 @@ impl CallPermit {
         let reply_id = state.reply_begins();
         *self.reply.lock() = Some((state, reply_id));
     }
+
+    /// Starts that time anew, if it runs.
+    fn continue_reply(&self) {
+        if let Some((state, reply_id)) = &mut *self.reply.lock() {
+            state.reply_ends(*reply_id);
+            *reply_id = state.reply_begins();
+        }
+    }
 }
 
 impl Drop for CallPermit {
@@ -413,11 +421,16 @@ impl<B: Body<Data = Bytes> + Unpin> Body for ReplyBody<B> {
     type Error = B::Error;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
+        let is_first = self.first.is_some();
         let polled = match self.first.take() {
             Some(first) => Poll::Ready(Some(first)),
             None => Pin::new(&mut self.body).poll_frame(cx),
         };
         let Some(call) = &self.call else { return polled };
+        // HTTP/2 takes further data only as the client reads, so a stream that advances is not unread.
+        if !is_first && matches!(&polled, Poll::Ready(Some(Ok(frame))) if frame.is_data()) {
+            call.continue_reply();
+        }
         let held = |bytes: Bytes| Bytes::from_owner(UnsentBytes { bytes, _call: Arc::clone(call) });
         polled.map_ok(|frame| frame.map_data(held))
     }
@@ -742,5 +755,22 @@ mod tests {
         drop(later);
         advance(10 * REPLY_MAX).await;
         assert!(!permit.state.is_slow(REPLY_MAX));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stream_counts_as_unread_only_since_its_last_data() {
+        let server = TestServer::new(small_limits());
+        let permit = server.admit("alice");
+        server.gate.add_permits(1);
+        let mut reply = server.begin(&permit, GRANT, message(1, 1)).await.unwrap().into_body();
+        reply.first = None;
+        reply.body.chunks.push_back(Bytes::from_static(b"more"));
+
+        advance(REPLY_MAX).await;
+        assert!(poll_fn(|cx| Pin::new(&mut reply).poll_frame(cx)).await.is_some());
+        for is_slow in [false, true] {
+            advance(REPLY_MAX * 2 / 3).await;
+            assert_eq!(permit.state.is_slow(REPLY_MAX), is_slow);
+        }
     }
 }

@@ -6,37 +6,32 @@
 //! A `mark` counts the deletes of the key's shard. A data node uses a cached reply only if it has the same mark.
 
 use super::{
-    failover::{Miss, ask},
+    failover::{Miss, ask, ask_patiently},
+    page::OriginRead,
     rendezvous,
 };
 use crate::{
-    checksum,
     error::untrusted,
+    limits::{TimeLimit, patience::Patience},
     objects::{
         error::{ObjectError, unimplemented},
         requests::shards::key_bytes,
         types::{LeftOut, ObjectStat},
     },
-    read::{
-        PageBytes,
-        staged::{Partial, Staged, StagedRead},
-    },
-    session::{control, retry::Fault},
+    read::PageBytes,
     shared::Shared,
 };
 use bytes::Bytes;
-use quarry_cluster::with_timeout;
 use quarry_proto::{
     rpc,
     v1::{self, origin_failure::Kind},
 };
 use quarry_wire::{
-    ids::{NamespaceId, NodeId},
+    ids::NamespaceId,
     object::{Layout, ObjectKey},
 };
 use std::ops::Range;
-use tokio::time::{Instant, timeout_at};
-use tonic::{Code, Streaming};
+use tokio::time::Instant;
 
 const REMOVED: &str = "another program has removed it from the origin: put it again, or delete the key";
 
@@ -131,10 +126,11 @@ impl Origin<'_> {
         };
         let item = rendezvous::item(self.namespace, &request.prefix, None);
         let reply = Box::pin(ask(self.shared, item, deadline, attempt)).await?;
-        let decode = |v1::list_origin_reply::Entry { key, etag, length, modified_ms }| {
+        let decode = |v1::list_origin_reply::Entry { key, etag, length, modified_ms, is_archived }| {
             let key =
                 ObjectKey::for_reading(key).map_err(|error| untrusted(&format!("invalid list entry: {error}")))?;
-            Ok(ObjectStat::of_origin(key, v1::OriginObject { etag, length, modified_ms, ..Default::default() }))
+            let object = v1::OriginObject { etag, length, modified_ms, ..Default::default() };
+            Ok(ObjectStat { is_archived, ..ObjectStat::of_origin(key, object) })
         };
         let entries = reply.entries.into_iter().chain(reply.read_only).map(decode);
         let mut entries = entries.collect::<Result<Vec<_>, ObjectError>>()?;
@@ -151,7 +147,7 @@ impl Origin<'_> {
         layout: Layout,
         page: u32,
         range: Option<&Range<u64>>,
-        deadline: Instant,
+        limit: TimeLimit,
     ) -> Result<PageBytes, ObjectError> {
         let request = &v1::ReadOriginRequest {
             namespace: self.namespace.0,
@@ -162,96 +158,19 @@ impl Origin<'_> {
             options: None,
         };
         let Range { start, end } = layout.page(page);
-        self.shared.reader.staged.prepare(range.map_or(end - start, |it| it.end - it.start), deadline).await;
+        let patience = &Patience::moving(limit);
+        let read = &OriginRead { shared: self.shared, request, page_bytes: end - start, range, patience };
+        self.shared.reader.staged.prepare(read.wanted_bytes(), patience.deadline()).await;
+
         let attempt = |node| async move {
-            match timeout_at(deadline, self.read_from(node, request, end - start, range, deadline)).await {
-                Ok(Err(Miss::Origin(failure))) if failure.kind() == Kind::Changed => {
+            match read.read_from(node).await {
+                Err(Miss::Origin(failure)) if failure.kind() == Kind::Changed => {
                     Err(Miss::Final(ObjectError::Changed { key: key.clone() }))
                 }
-                Ok(result) => result,
-                Err(_) => Err(Fault::TimedOut.into()),
+                result => result,
             }
         };
-        Box::pin(ask(self.shared, rendezvous::item(self.namespace, key.as_ref(), Some(page)), deadline, attempt)).await
-    }
-
-    /// Reads from the staging area of `node` if possible, and otherwise by a stream.
-    async fn read_from(
-        self,
-        node: NodeId,
-        request: &v1::ReadOriginRequest,
-        page_bytes: u64,
-        range: Option<&Range<u64>>,
-        deadline: Instant,
-    ) -> Result<PageBytes, Miss> {
-        let wanted = range.map_or(page_bytes, |range| range.end - range.start);
-        let mut partial = Partial::default();
-        while self.shared.reader.staged.is_preferred(node, wanted) {
-            match self.attempt(node, request, page_bytes, range, Some(&mut partial), deadline).await? {
-                Staged::Done(page) => return Ok(page),
-                Staged::Paused => {}
-                Staged::Failed => break,
-            }
-        }
-        match self.attempt(node, request, page_bytes, range, None, deadline).await? {
-            Staged::Done(page) => Ok(page),
-            Staged::Paused | Staged::Failed => {
-                Err(Fault::Untrusted(format!("{node} staged the page instead of streaming it")).into())
-            }
-        }
-    }
-
-    /// Requests the page once. With `partial`, which has the bytes of earlier attempts, it asks for a ticket and reads
-    /// the staging area. Otherwise the bytes come in the reply's stream.
-    async fn attempt(
-        self,
-        node: NodeId,
-        request: &v1::ReadOriginRequest,
-        page_bytes: u64,
-        range: Option<&Range<u64>>,
-        partial: Option<&mut Partial>,
-        deadline: Instant,
-    ) -> Result<Staged<PageBytes>, Miss> {
-        let Shared { session, reader, .. } = self.shared;
-        let (options, sent) = reader.staged.begin(node, partial.is_some(), range);
-        let request = v1::ReadOriginRequest { options: Some(options), ..request.clone() };
-        let open = |link| async move {
-            let parts = control::origins(link).read_origin(with_timeout(request, deadline)).await;
-            parts.map_err(|status| if status.code() == Code::Unimplemented { unimplemented().into() } else { status })
-        };
-        let mut parts = session.control.open_stream(node, "ReadOrigin", deadline, open).await?;
-        let first = next_part(&mut parts).await?.unwrap_or_default();
-        // An older node ignores the range.
-        let (held, crc) = range.cloned().zip(first.range_crc).unwrap_or((0..page_bytes, first.crc));
-        let len = usize::try_from(held.end - held.start).expect("a page fits in memory");
-        let page_crc = first.crc;
-        let verified = |bytes| PageBytes { bytes, offset: held.start, page_bytes, page_crc };
-        if let Some(staged) = &first.staged {
-            let Some(partial) = partial else { return Ok(Staged::Failed) };
-            let stall_timeout = session.options.attempt_timeout;
-            let read = StagedRead { node, staged, sent, len, crc, until: deadline, stall_timeout };
-            return Ok(reader.staged.read(&read, partial, None).await.map(verified));
-        }
-        let mut bytes = Vec::with_capacity(len);
-        let mut part = Some(first);
-        while let Some(v1::OriginPagePart { chunk, .. }) = part {
-            if bytes.len() + chunk.len() > len {
-                return Err(Fault::Untrusted(format!("{node} sent more than the expected {len} bytes")).into());
-            }
-            bytes.extend_from_slice(&chunk);
-            part = next_part(&mut parts).await?;
-        }
-        if bytes.len() != len || crc != checksum::of(&bytes) {
-            session.counters.damaged.add(1);
-            return Err(Fault::Untrusted(format!("the page from {node} has the wrong length or CRC")).into());
-        }
-        Ok(Staged::Done(verified(bytes.into())))
-    }
-}
-
-async fn next_part(parts: &mut Streaming<v1::OriginPagePart>) -> Result<Option<v1::OriginPagePart>, Miss> {
-    match parts.message().await.map_err(|status| Fault::of(&status))? {
-        Some(v1::OriginPagePart { failure: Some(failure), .. }) => Err(Miss::Origin(failure)),
-        part => Ok(part),
+        let item = rendezvous::item(self.namespace, key.as_ref(), Some(page));
+        Box::pin(ask_patiently(self.shared, item, patience, attempt)).await
     }
 }

@@ -1,7 +1,7 @@
 //! Sends a call about an origin to one data node after another, in rendezvous order.
 //!
-//! A slow origin looks like a hanging node. Attempts are therefore hedged: the next node starts after half of the time,
-//! but the earlier attempt keeps running.
+//! A slow origin looks like a hanging node. Attempts are therefore hedged: the next node starts after half of the time
+//! has passed without progress, but the earlier attempt keeps running.
 //!
 //! *Rendezvous order* ranks the nodes by a hash of the node and the `item`, a key or page. All clients thus ask the
 //! same node first, which caches the reply.
@@ -9,6 +9,7 @@
 use super::rendezvous;
 use crate::{
     error::CallError,
+    limits::patience::Patience,
     objects::error::{ObjectError, OriginFailure, is_unimplemented},
     session::{retry, retry::Fault},
     shared::Shared,
@@ -17,7 +18,7 @@ use futures::{StreamExt as _, stream::FuturesUnordered};
 use quarry_proto::{refusal::Refusal, v1};
 use quarry_wire::ids::NodeId;
 use std::time::Duration;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 /// Nodes per round. More would only add load to an origin that is in trouble.
 const NODES_PER_ROUND: usize = 3;
@@ -48,7 +49,17 @@ pub(crate) async fn ask<T, F: Future<Output = Result<T, Miss>>>(
     deadline: Instant,
     attempt: impl Fn(NodeId) -> F,
 ) -> Result<T, ObjectError> {
-    let mut call = Failover { shared, deadline, last: None };
+    ask_patiently(shared, item, &Patience::fixed(deadline), attempt).await
+}
+
+/// Like [`ask`], for attempts that record their progress in `patience`.
+pub(super) async fn ask_patiently<T, F: Future<Output = Result<T, Miss>>>(
+    shared: &Shared,
+    item: u64,
+    patience: &Patience,
+    attempt: impl Fn(NodeId) -> F,
+) -> Result<T, ObjectError> {
+    let mut call = Failover { shared, patience, last: None };
     let mut round = 0;
     loop {
         let nodes = call.candidates(item);
@@ -58,13 +69,13 @@ pub(crate) async fn ask<T, F: Future<Output = Result<T, Miss>>>(
             Round::Overloaded(after) => after.max(pause),
             Round::Failed => pause,
         };
-        if Instant::now() + 2 * pause >= deadline || shared.session.is_closing() {
+        if 2 * pause >= patience.left() || shared.session.is_closing() {
             return Err(call.last.unwrap_or_else(no_live_node));
         }
         shared.session.control.pause(pause).await;
         if !matches!(call.last, Some(ObjectError::Origin(_))) {
             // The directory may know other nodes by now. The known ones can serve without it.
-            let until = deadline.min(Instant::now() + shared.session.options.attempt_timeout);
+            let until = patience.deadline().min(Instant::now() + shared.session.options.attempt_timeout);
             drop(shared.session.control.describe(until).await);
         }
         round += 1;
@@ -77,7 +88,7 @@ pub(crate) fn no_live_node() -> ObjectError {
 
 struct Failover<'a> {
     shared: &'a Shared,
-    deadline: Instant,
+    patience: &'a Patience,
     /// The most telling failure so far: the origin's, or else the last.
     last: Option<ObjectError>,
 }
@@ -112,7 +123,7 @@ impl Failover<'_> {
         let mut unanswered = Vec::new();
         let mut outdated = 0;
         loop {
-            let left = self.deadline.saturating_duration_since(Instant::now());
+            let left = self.patience.left();
             // After the deadline, an attempt starts only if there is no failure to report yet.
             if let Some(node) = untried.next()
                 && (!left.is_zero() || self.last.is_none())
@@ -122,12 +133,12 @@ impl Failover<'_> {
                 unanswered.push(node);
             }
             let finished = if untried.len() == 0 {
-                Ok(running.next().await)
+                Some(running.next().await)
             } else {
-                timeout((left / 2).min(HEDGE_AFTER_MAX), running.next()).await
+                self.patience.unless_stalled((left / 2).min(HEDGE_AFTER_MAX), running.next()).await
             };
             // A timeout starts the next node as a hedge. `None` means that all attempts have failed.
-            let Ok(finished) = finished else { continue };
+            let Some(finished) = finished else { continue };
             let Some((node, result)) = finished else { return Ok(Round::Failed) };
             match result {
                 Ok(result) => {
@@ -154,6 +165,7 @@ impl Failover<'_> {
     /// Records a failed attempt, or returns its error if no retry can help.
     fn record(&mut self, node: NodeId, miss: Miss) -> Result<(), ObjectError> {
         tracing::debug!(%node, ?miss, "origin call failed");
+        self.patience.record_failure();
         let (error, is_final) = match miss {
             Miss::Final(error) => (error, true),
             Miss::Origin(failure) => {

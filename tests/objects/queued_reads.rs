@@ -1,0 +1,80 @@
+//! Reads that queue for longer than their timeout. strace delays each read of the data node's disk and folder origin.
+
+use crate::{
+    rig::{FIRST, Rig, Setup},
+    site::{SMALL, Site, content},
+    store::Backend,
+};
+use futures::future::join_all;
+use quarry_client::{Client, GetError, Object, ObjectError, ObjectOptions};
+use quarry_tests::{soon, strace::Strace};
+use std::time::Duration;
+use tokio::time::Instant;
+
+const TIMEOUT: Duration = Duration::from_secs(4);
+/// How many delays the last read waits for.
+const ROUNDS: usize = 7;
+const DELAY: &str = "800ms";
+
+/// One data node, which reads 32 small pages from its journal at once, and four from the origin.
+async fn start() -> (Rig, Site) {
+    let config = &[("origin.reads", "1")];
+    let rig = Setup { data_nodes: 1, config, change: |spec| spec.node_silence_ms = 120_000, ..Setup::default() };
+    let rig = rig.start().await;
+    let site = rig.site_with(Backend::Folder, |spec| spec.copies(1)).await;
+    (rig, site)
+}
+
+async fn open(client: &Client, site: &Site, key: &str) -> Object {
+    let objects = client.objects(&site.objects.info().name).await.unwrap();
+    let objects = objects.with_options(ObjectOptions::new().read_once(true).timeout(TIMEOUT));
+    soon("the object opens", async || objects.open(key).await.ok()?).await
+}
+
+async fn delay_reads(rig: &Rig, delay: &str) -> Strace {
+    let arguments = ["-e", "trace=pread64", "-e", &format!("inject=pread64:delay_enter={delay}")];
+    Strace::attach(rig.cluster.pid(FIRST).unwrap(), &rig.cluster.dir().join("trace"), &arguments).await
+}
+
+/// Reads all `objects` at once from a slow disk, and then `last` from a hung one. Returns the error of that read.
+async fn read_slowly(rig: &Rig, objects: &[Object], last: &Object) -> ObjectError {
+    let strace = delay_reads(rig, DELAY).await;
+    let began = Instant::now();
+    for found in join_all(objects.iter().map(|object| object.read(0..u64::MAX))).await {
+        assert!(found.unwrap() == content("any", SMALL));
+    }
+    assert!(began.elapsed() > TIMEOUT, "the reads did not queue");
+    strace.detach().await;
+
+    let strace = delay_reads(rig, "60s").await;
+    let error = last.read(0..u64::MAX).await.map(drop).unwrap_err();
+    strace.detach().await;
+    error
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn reads_wait_for_a_slow_disk_and_fail_on_a_hung_one() {
+    let (rig, site) = start().await;
+    site.put_manual("any", SMALL).await;
+    let clients = join_all((1..ROUNDS).map(|_| rig.client())).await;
+    let opened = join_all(clients.iter().map(|client| open(client, &site, "any"))).await;
+
+    // Each client starts 32 reads, and its others wait for these.
+    let objects: Vec<_> = opened.iter().cycle().take(32 * ROUNDS).cloned().collect();
+    let error = read_slowly(&rig, &objects, &opened[0]).await;
+    assert!(matches!(error, ObjectError::Get(GetError::Unreachable { .. })), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn reads_wait_for_a_slow_origin_and_fail_on_a_hung_one() {
+    let (rig, site) = start().await;
+    let client = rig.client().await;
+    let mut objects = Vec::new();
+    for key in (0..=4 * ROUNDS).map(|number| number.to_string()) {
+        site.store.put(&key, content("any", SMALL)).await;
+        objects.push(open(&client, &site, &key).await);
+    }
+
+    let error = read_slowly(&rig, &objects[1..], &objects[0]).await;
+    assert!(error.to_string().contains("the origin"), "{error}");
+}
