@@ -54,11 +54,13 @@ pub(crate) struct DurableSlab {
 }
 
 impl DurableSlab {
-    /// Copies the payload of a frame that is known to fit its slot. The bytes are unverified.
-    pub(crate) fn copy_payload(&self, name: &PageName, into: &mut [u8]) {
+    /// Copies the payload of a frame that is known to fit its slot, from `offset` on. The bytes are unverified.
+    pub(crate) fn copy_payload(&self, name: &PageName, offset: usize, into: &mut [u8]) {
         let frame = self.claim.slot(name.slot).expect("the slot was checked against this claim");
         let start = memory_offset(&self.memory, frame.0 + header_bytes(name.key.as_bytes().len()) as u64);
-        start.and_then(|start| self.memory.copy_out(start, into)).expect("an armed slab lies inside its region");
+        start
+            .and_then(|start| self.memory.copy_out(start + offset, into))
+            .expect("an armed slab lies inside its region");
     }
 }
 

@@ -4,12 +4,13 @@
 
 use super::{
     encrypted,
-    record::{self, Header, Layout, Position, Record, Salt},
+    record::{Header, Layout, Position, Record, Salt},
 };
 use crate::journal::{
     disk::buffer::{Buffer, Pool, size},
     error::{JournalError, Result},
 };
+use crc_fast::{CrcAlgorithm, Digest};
 use quarry_encryption::{DataKey, DataKeyId};
 use quarry_wire::page::Page;
 use std::{mem, ops::Range, sync::Arc};
@@ -17,6 +18,8 @@ use tokio::sync::OwnedSemaphorePermit;
 
 /// Smaller batches are copied together, because padding each to a block would waste more than 1.6% of the space.
 const IN_PLACE_BYTES_MIN: u64 = 256 << 10;
+/// A piece stays in the processor's cache between its copy and its checksum.
+const PIECE_BYTES: usize = 64 << 10;
 
 /// Verified pages for one append.
 #[derive(Debug, Default)]
@@ -39,9 +42,19 @@ impl Batch {
     /// # Errors
     /// [`JournalError::Mismatch`] if the copy differs from the page's checksum. The page is not added.
     pub fn push(&mut self, page: Page, fill: impl FnOnce(&mut [u8])) -> Result<()> {
-        let payload = self.payload_mut(&page);
-        fill(payload);
-        if record::checksum(payload) != page.content.payload_crc {
+        fill(self.payload_mut(&page));
+        self.push_in_pieces(page, |_, _| {})
+    }
+
+    /// Like [`Self::push`], in one pass over the memory. `fill` gets each piece of the payload with its offset.
+    pub(crate) fn push_in_pieces(&mut self, page: Page, mut fill: impl FnMut(usize, &mut [u8])) -> Result<()> {
+        let mut sum = Digest::new(CrcAlgorithm::Crc32Iscsi);
+        for (index, piece) in self.payload_mut(&page).chunks_mut(PIECE_BYTES).enumerate() {
+            fill(index * PIECE_BYTES, piece);
+            sum.update(piece);
+        }
+
+        if sum.finalize() != u64::from(page.content.payload_crc) {
             return Err(JournalError::Mismatch);
         }
         self.add(Record::Page(page));
