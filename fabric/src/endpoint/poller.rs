@@ -30,8 +30,11 @@ use tokio::time::Instant;
 
 /// How often all endpoints are polled, regardless of readiness.
 const SWEEP: Duration = Duration::from_millis(100);
-/// How often armed [`Watch::OnRequest`] endpoints are polled.
+/// How often armed [`Watch::OnRequest`] endpoints are polled right after an event.
 const SWEEP_WATCHED: Duration = Duration::from_millis(1);
+/// Work is left behind only around events, so the interval grows to this while a slow path is quiet. It is shorter
+/// than any delay after which a client hedges a read.
+const SWEEP_QUIET: Duration = Duration::from_millis(8);
 /// The number of stripes, and thus of pollers, at most.
 pub(crate) const STRIPES_MAX: usize = 4;
 /// Maximum events per `epoll_wait`.
@@ -44,7 +47,7 @@ pub(crate) enum Watch {
     Always,
     /// From [`Poller::arm`] to [`Poller::disarm`], edge-triggered: `net` in libfabric 1.17 leaves the descriptor
     /// readable forever after a local operation completes. Another thread may leave work behind without a new edge, so
-    /// the endpoint is also polled every [`SWEEP_WATCHED`].
+    /// the endpoint is also polled every [`SWEEP_WATCHED`] to [`SWEEP_QUIET`].
     OnRequest,
 }
 
@@ -150,11 +153,12 @@ impl Poller {
         let mut round: Vec<(WakeReason, Arc<Core>)> = Vec::new();
         let mut next_sweep = Instant::now() + SWEEP;
         let mut next_watched_sweep = Instant::now();
+        let mut last_event = Instant::now();
         loop {
             let mut wait =
                 if busy.is_empty() { next_sweep.saturating_duration_since(Instant::now()) } else { Duration::ZERO };
             if !self.watched.lock().is_empty() {
-                wait = wait.min(SWEEP_WATCHED);
+                wait = wait.min(last_event.elapsed().clamp(SWEEP_WATCHED, SWEEP_QUIET));
             }
             let timeout = Timespec { tv_sec: 0, tv_nsec: wait.subsec_nanos().into() };
             let ready = match epoll::wait(&self.epoll, &mut events, Some(&timeout)) {
@@ -174,6 +178,9 @@ impl Poller {
                 round.extend(ready.map(|core| (WakeReason::Ready, core)));
             }
             let now = Instant::now();
+            if !round.is_empty() {
+                last_event = now;
+            }
             // Sweep even if other endpoints are constantly ready.
             if now >= next_watched_sweep {
                 next_watched_sweep = now + SWEEP_WATCHED;
