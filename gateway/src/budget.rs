@@ -1,10 +1,19 @@
 //! Bounds the memory that requests buffer together.
 //!
 //! A large transfer holds its buffers for as long as its client takes. So small requests also have a reserve of their own.
+//! Requests wait in order for as long as transfers advance: a client has only a few retries for a refusal.
 
 use crate::rules::errors::refuse;
+use quarry_client::Progress;
 use s3s::S3Result;
-use std::{sync::Arc, time::Duration};
+use std::{
+    pin::pin,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
     time::timeout,
@@ -17,20 +26,39 @@ pub(crate) const SMALL_BYTES_MAX: u64 = 1 << 20;
 /// The reserve is this fraction of the shared buffers, and comes on top of them.
 const RESERVE_DIVISOR: u64 = 8;
 const UNIT_BYTES: u64 = 64 << 10;
-/// Shorter than the read timeouts of common clients, so that they see the refusal.
-const WAIT_MAX: Duration = Duration::from_secs(10);
+/// A request is refused after one such period in which no transfer advances. Twice this is shorter than the read
+/// timeouts of common clients, so that they see the refusal.
+const STALL_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug)]
 pub(crate) struct Budget {
     shared: Arc<Semaphore>,
     shared_bytes: u64,
     reserve: Arc<Semaphore>,
+    stored: Progress,
+    sent_pages: Arc<AtomicU64>,
 }
 
 impl Budget {
     pub(crate) fn new(bytes: u64) -> Self {
         let pool = |bytes: u64| Arc::new(Semaphore::new(units(bytes.max(REQUEST_BYTES_MAX)) as usize));
-        Self { shared: pool(bytes), shared_bytes: bytes.max(REQUEST_BYTES_MAX), reserve: pool(bytes / RESERVE_DIVISOR) }
+        Self {
+            shared: pool(bytes),
+            shared_bytes: bytes.max(REQUEST_BYTES_MAX),
+            reserve: pool(bytes / RESERVE_DIVISOR),
+            stored: Progress::new(),
+            sent_pages: Arc::default(),
+        }
+    }
+
+    /// Where puts count their stored bytes.
+    pub(crate) fn progress(&self) -> Progress {
+        self.stored.clone()
+    }
+
+    /// Records that a get has passed on a page.
+    pub(crate) fn record_sent_page(&self) {
+        self.sent_pages.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Reserves the buffers of a request that moves `bytes`. A request holds one reservation, so none waits in a cycle.
@@ -63,8 +91,18 @@ impl Budget {
                 permit = from(&self.reserve), if is_small => permit,
             }
         };
-        let permit = timeout(WAIT_MAX, either).await.ok().and_then(Result::ok);
-        permit.ok_or_else(|| refuse(503, "SlowDown", "the gateway's buffers are in use: try again"))
+        let mut either = pin!(either);
+
+        let progress = || (self.stored.bytes(), self.sent_pages.load(Ordering::Relaxed));
+        loop {
+            let before = progress();
+            if let Ok(permit) = timeout(STALL_MAX, &mut either).await {
+                return Ok(permit.expect("the semaphores are never closed"));
+            }
+            if progress() == before {
+                return Err(refuse(503, "SlowDown", "the gateway's buffers are held by stalled transfers: try again"));
+            }
+        }
     }
 }
 
@@ -76,7 +114,23 @@ fn units(bytes: u64) -> u32 {
 mod tests {
     use super::*;
     use futures::FutureExt as _;
-    use std::pin::pin;
+    use tokio::time::sleep;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_request_waits_for_buffers_only_while_transfers_advance() {
+        let budget = Budget::new(REQUEST_BYTES_MAX);
+        let held = budget.reserve(u64::MAX).await.unwrap();
+        assert!(budget.reserve(u64::MAX).await.is_err());
+
+        let transfer = async {
+            for _ in 0..20 {
+                sleep(STALL_MAX / 2).await;
+                budget.record_sent_page();
+            }
+            drop(held);
+        };
+        assert!(tokio::join!(budget.reserve(u64::MAX), transfer).0.is_ok());
+    }
 
     #[tokio::test]
     async fn small_requests_pass_large_ones_that_hold_or_await_all_shared_buffers() {

@@ -51,7 +51,9 @@ pub(super) async fn get(store: &Store, request: S3Request<dto::GetObjectInput>) 
             Err(ObjectError::Changed { .. } | ObjectError::Deleted { .. }) if opens < OPENS_MAX => continue,
             first => first.map_err(failed)?,
         };
-        let body = stream::iter(first.map(Ok)).chain(rest).inspect_err(move |error| {
+        let budget = store.budget.clone();
+        let pages = stream::iter(first.map(Ok)).chain(rest).inspect_ok(move |_| budget.record_sent_page());
+        let body = pages.inspect_err(move |error| {
             let _held_by_the_body = &permit;
             counter!(BROKEN_READS).increment(1);
             warn!(%error, "get failed after its reply had begun");

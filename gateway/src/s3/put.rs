@@ -206,7 +206,8 @@ impl<'a> Put<'a> {
             input.gather().await?;
         }
         let explain = |error| self.expected.explain(error);
-        let mut writer = match self.objects.with_options(input.announce(self.options.clone())).create(self.key).await {
+        let options = input.announce(self.options.clone()).progress(store.budget.progress());
+        let mut writer = match self.objects.with_options(options).create(self.key).await {
             Err(error @ ObjectError::Exists { .. }) if self.is_plain => {
                 return self.repeated(input).await?.ok_or_else(|| explain(error));
             }
