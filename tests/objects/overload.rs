@@ -51,6 +51,8 @@ async fn a_save_still_fails_when_a_disk_that_it_needs_hangs() {
     // The pages must not keep each other waiting with their repeated writes.
     let put = timeout(PATIENCE / 2, objects.put("stuck", content("stuck", 20 * PAGE))).await;
     let error = put.expect("the put ends").unwrap_err();
-    eprintln!("{error}");
-    assert!(error.is_retryable(), "{error:?}");
+    assert!(
+        error.is_retryable() && ["holder", "node-102"].iter().any(|it| error.to_string().contains(it)),
+        "{error:?}"
+    );
 }

@@ -50,7 +50,7 @@ pub(crate) struct Status {
 }
 
 /// Opens a slab of up to the requested slots. Retries shortages of memory or holders until `deadline`, and reports them to
-/// `on_shortage`, which returns whether a put still waits for the slab.
+/// `on_shortage`, which returns whether the request should stay in the shard's queue.
 pub(crate) async fn open(
     session: &Arc<Session>,
     endpoints: &Endpoints,

@@ -293,6 +293,15 @@ impl SlabPool {
         !self.state.lock().slabs.is_empty()
     }
 
+    /// An opening that waits in the shard's queue is not stalled: a further one would only wait behind it.
+    fn supply(&self, state: &State, dealer: Dealer, now: Instant) -> Supply {
+        let mut supply = state.supply(dealer, now);
+        if self.key.terms.pages && self.status.arming.lock().is_empty() {
+            supply.opening += std::mem::take(&mut supply.stalled);
+        }
+        supply
+    }
+
     /// Retires the slabs that use a closed lane.
     fn lane_lost(&self, is_lost: &dyn Fn(&Armed) -> bool) {
         let slabs: Vec<_> = self.state.lock().slabs.iter().map(|OpenSlab { slab, .. }| Arc::clone(slab)).collect();
@@ -327,7 +336,7 @@ impl SlabPool {
         let now = Instant::now();
         let mut state = self.state.lock();
         state.record_use(now, pools.session.options.idle);
-        let shortfall = state.shortfall(dealer, state.supply(dealer, now), demand.deal.share);
+        let shortfall = state.shortfall(dealer, self.supply(&state, dealer, now), demand.deal.share);
         self.open(pools, &mut state, shortfall, now);
     }
 
@@ -356,7 +365,7 @@ impl SlabPool {
                 if let Some(reservation) = self.reserve_now(pools, &mut state, demand, dealer, false) {
                     return Ok(reservation);
                 }
-                let supply = state.supply(dealer, now);
+                let supply = self.supply(&state, dealer, now);
                 let shortfall = state.shortfall(dealer, supply, demand.deal.share);
                 started_here |= shortfall.slabs > 0;
                 self.open(pools, &mut state, shortfall, deadline);
@@ -449,7 +458,7 @@ impl SlabPool {
         reservation: &Reservation,
     ) {
         let now = state.used;
-        let supply = state.supply(dealer, now);
+        let supply = self.supply(state, dealer, now);
         let mut shortfall = state.shortfall(dealer, supply, demand.deal.share);
         // The shard is short of memory or has a queue, so only the slabs that a put waits for are opened.
         if reservation.slab.granted.is_on_demand {
@@ -521,11 +530,13 @@ impl SlabPool {
             let mut state = self.state.lock();
             state.last_error = Some(error.clone());
             let is_needed = state.demand > 0;
+            // Each place in the shard's queue costs its leader a call per second, so a pool keeps only one.
+            let is_oldest = state.openings.first().is_some_and(|it| it.sequence == request.sequence);
             drop(state);
             if is_needed {
                 pools.release_unused();
             }
-            is_needed
+            is_needed && is_oldest
         };
         let opened = open::open(session, endpoints, self.key, request, deadline, &self.status, on_shortage).await;
         links.count_paths(session, &endpoints.rails);

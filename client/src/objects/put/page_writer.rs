@@ -49,6 +49,8 @@ pub(crate) struct PageWriter {
     stored_bytes: AtomicU64,
     /// Rises with every progress that starts the deadlines of the pages anew.
     progress_count: AtomicU64,
+    /// The first failed attempt since the last progress.
+    first_failure: Mutex<Option<String>>,
     tasks: TaskTracker,
     pub(crate) halt: Arc<Halt>,
 }
@@ -89,6 +91,7 @@ impl PageWriter {
             ledger: Mutex::default(),
             stored_bytes: AtomicU64::new(0),
             progress_count: AtomicU64::new(0),
+            first_failure: Mutex::default(),
             tasks: TaskTracker::new(),
             halt: Arc::default(),
         }
@@ -152,7 +155,18 @@ impl PageWriter {
     /// Records progress, so that the waiting pages do not time out.
     pub(crate) fn extend_deadlines(&self) {
         self.progress_count.fetch_add(1, Ordering::Relaxed);
+        *self.first_failure.lock() = None;
         self.shared.objects.record_stored_page();
+    }
+
+    /// Adds the first failure to a timeout. The last attempt may have had too little time to meet the cause.
+    fn with_first_failure(&self, error: ObjectError) -> ObjectError {
+        match (error, &*self.first_failure.lock()) {
+            (ObjectError::Put(PutError::Deadline { last }), Some(first)) if last != *first => {
+                PutError::Deadline { last: format!("{first}; after that, {last}") }.into()
+            }
+            (error, _) => error,
+        }
     }
 
     /// Retries until the deadline, which starts anew after any progress.
@@ -180,8 +194,12 @@ impl PageWriter {
                 clock.restart_once();
             }
             if !error.is_retryable() || Instant::now() + 2 * pause >= clock.deadline {
-                return Err(error);
+                return Err(self.with_first_failure(error));
             }
+            self.first_failure.lock().get_or_insert_with(|| match error {
+                ObjectError::Put(PutError::Deadline { last }) => last,
+                other => other.to_string(),
+            });
             self.shared.session.control.pause(pause).await;
             attempts += 1;
             clock.is_retry = true;

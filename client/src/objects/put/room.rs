@@ -23,6 +23,8 @@ use tokio::time::{Instant, sleep};
 
 /// Interval of a running put's reports. A shorter put sends none.
 const REPORT_PERIOD: Duration = Duration::from_secs(1);
+/// A put that only waits for its turn repeats its report this often. The directory forgets it after 7 s of silence.
+const REPEAT_PERIOD: Duration = Duration::from_secs(3);
 
 /// Waits until the put may store `length` bytes. The timeout starts anew while the puts and uploads ahead advance.
 pub(crate) async fn reserve(pages: &PageWriter, length: u64, limit: TimeLimit) -> Result<(), ObjectError> {
@@ -57,6 +59,7 @@ pub(crate) async fn report(pages: Arc<PageWriter>, reserved: Option<u64>) {
     let session = &pages.session;
     let client = &session.shards.session;
     let deadline = || Instant::now() + client.options.attempt_timeout;
+    let mut accepted: Option<(u64, Instant)> = None;
     let resource = loop {
         let stored_bytes = pages.stored_bytes();
         let was_busy = pages.is_busy();
@@ -68,10 +71,19 @@ pub(crate) async fn report(pages: Arc<PageWriter>, reserved: Option<u64>) {
         if !is_stalled && reserved.is_none() && pages.stored_bytes() == 0 {
             continue;
         }
+        if !is_stalled
+            && accepted.is_some_and(|(bytes, at)| bytes == pages.stored_bytes() && at.elapsed() < REPEAT_PERIOD)
+        {
+            continue;
+        }
+
+        accepted = None;
+        let sent = (pages.stored_bytes(), Instant::now());
         match send(&pages, reserved, if is_stalled { Phase::Stalled } else { Phase::Writing }, deadline()).await {
             Ok(Outcome::GiveWay(resource)) => break resource,
             Ok(Outcome::Wait(wait)) if wait.advancing => pages.extend_deadlines(),
-            Ok(_) => {}
+            Ok(Outcome::Proceed(_)) => accepted = Some(sent),
+            Ok(Outcome::Wait(_)) => {}
             Err(error) => tracing::debug!(key = %session.key, %error, "progress not reported"),
         }
     };

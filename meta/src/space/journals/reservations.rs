@@ -4,7 +4,7 @@
 //! put of known length therefore starts only when the rest of all running puts fits beside it. If puts stall anyway,
 //! the youngest gives way, and one of unknown length before any other.
 //!
-//! Only the directory leader keeps this state, and puts restate it every second. It is advisory: grants enforce the
+//! Only the directory leader keeps this state, and puts restate it regularly. It is advisory: grants enforce the
 //! limits, so a wrong decision costs time or fails a put, but harms no object.
 
 use super::budget::{Budget, Constraint};
