@@ -21,8 +21,6 @@ use std::{
     sync::Arc,
 };
 
-const HUGE_PAGE_BYTES: usize = 2 << 20;
-
 /// Contiguous bytes of a Python object, of any item type. The export keeps the object alive.
 #[derive(Clone)]
 pub(crate) struct Exported {
@@ -63,18 +61,7 @@ impl Exported {
         // one, except for length 0: CPython shares that object, but it has no byte to overwrite.
         let bytes = py.get_type::<PyBytes>().call1((length,))?;
         let target = Self { is_writable: true, ..Self::readable(&bytes)? };
-        target.prefer_huge_pages();
         Ok((bytes, target))
-    }
-
-    /// Asks for huge pages inside the bytes. Faulting in small ones costs as much CPU as the transfer that fills them.
-    fn prefer_huge_pages(&self) {
-        let start = self.addresses.start.next_multiple_of(HUGE_PAGE_BYTES);
-        let end = self.addresses.end - self.addresses.end % HUGE_PAGE_BYTES;
-        if start < end {
-            // SAFETY: `self` keeps the range mapped, and this advice changes no byte. A refusal only costs time.
-            unsafe { libc::madvise(ptr::with_exposed_provenance_mut(start), end - start, libc::MADV_HUGEPAGE) };
-        }
     }
 
     /// At most the first `length` bytes.
