@@ -38,6 +38,32 @@ def origin(cluster: LocalCluster, objects: Objects) -> Path:
     return cluster.origin_folder / objects.name
 
 
+def test_a_buffer_that_changes_during_its_put_never_becomes_an_unreadable_object(objects: Objects) -> None:
+    data, stop = np.zeros(PAGE // 8, np.uint64), threading.Event()
+
+    def change() -> None:
+        while not stop.is_set():
+            np.add(data, 1, out=data)
+
+    def is_refused() -> bool:
+        key = uuid.uuid4().hex
+        try:
+            objects.put(key, data.data, upload="manual")
+        except (qs.QuarryError, OSError) as error:
+            assert objects.stat(key) is None
+            return "changed during the put" in str(error)
+        assert objects.get(key)
+        return False
+
+    thread = threading.Thread(target=change)
+    thread.start()
+    try:
+        eventually(is_refused)
+    finally:
+        stop.set()
+        thread.join()
+
+
 def test_many_objects_are_put_read_and_deleted_and_fail_independently(objects: Objects) -> None:
     items = {f"many/{number:02}": payload(str(number), number) for number in range(20)}
     stored = objects.put_many(items, upload="manual")

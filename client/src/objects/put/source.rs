@@ -107,7 +107,7 @@ impl FileWindow {
 }
 
 pub(crate) fn changed() -> io::Error {
-    io::Error::other("the file changed during the put")
+    io::Error::other("the file or buffer changed during the put")
 }
 
 async fn stamp(file: &Arc<File>, deadline: Instant) -> io::Result<(u64, SystemTime)> {
