@@ -81,8 +81,8 @@ impl Resources {
         })
     }
 
-    /// Waits in FIFO order until a page of `bytes` may be in flight. Times out only if no page is stored and
-    /// no write completes meanwhile.
+    /// Waits in FIFO order until a page of `bytes` may be in flight. Times out only if no page is stored, no
+    /// write completes and no queue advances meanwhile.
     pub(crate) async fn admit_page(
         &self,
         bytes: u32,
@@ -90,7 +90,13 @@ impl Resources {
         counters: &Counters,
     ) -> Result<OwnedSemaphorePermit, PutError> {
         let mut permit = pin!(Arc::clone(&self.put_bytes).acquire_many_owned(bytes));
-        let progress = || (self.stored_pages.load(Ordering::Relaxed), counters.written_bytes.read());
+        let progress = || {
+            (
+                self.stored_pages.load(Ordering::Relaxed),
+                counters.written_bytes.read(),
+                counters.queue_advances.load(Ordering::Relaxed),
+            )
+        };
         loop {
             let before = progress();
             if let Ok(permit) = timeout_at(limit.step(), &mut permit).await {
