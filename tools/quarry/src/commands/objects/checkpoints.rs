@@ -104,7 +104,7 @@ impl Report {
         // A run that has only broken steps must not exit with "not found", because a script would take it for a new run
         // and start over.
         if let Some(refusal) = resume.refusal() {
-            let hint = "to start over, delete those steps with quarry checkpoint rm";
+            let hint = "to start over, delete those steps with quarry checkpoint rm, or those of other trainers with quarry rm -r";
             return Err(Failure::error(printable(&refusal)).hint(hint));
         }
         let Some(latest) = &resume.checkpoint else { return Err(self.empty("complete checkpoint")) };
