@@ -66,6 +66,7 @@ def run_rank(rank: int) -> tuple[float, float]:
 def benchmark(args: argparse.Namespace) -> int:
     rig = Rig(args.dir)
     rig.slow_down("disks", args.mib_s)
+    read_at_start = disk_bytes(rig.pids(), is_write=False)
 
     # The ranks are forks of one process, which imports torch for all of them.
     os.environ.update(GLOO_SOCKET_IFNAME="lo", OMP_NUM_THREADS="1", TMPDIR=os.getcwd())
@@ -83,6 +84,7 @@ def benchmark(args: argparse.Namespace) -> int:
         "written_per_byte": disk_bytes(rig.pids(), is_write=True) / (mib * MIB),
         "load_s": max(loads),
         "load_of_disks": mib / max(loads) / args.mib_s,
+        "read_per_byte": (disk_bytes(rig.pids(), is_write=False) - read_at_start) / (mib * MIB),
         **{f"blocks_{name}": share for name, share in engine.shares().items()},
     }
     print(json.dumps({name: round(value, 2) for name, value in figures.items()}))

@@ -4,6 +4,7 @@ A limit is that of a control group which holds only the node. It covers direct I
 miss the page cache. Reads and writes each get the whole rate, and seeks cost nothing.
 """
 
+import mmap
 import os
 import re
 import signal
@@ -19,6 +20,8 @@ from .sandbox import cleanup
 
 CGROUPS_V2 = Path("/sys/fs/cgroup")
 CGROUPS_V1 = CGROUPS_V2 / "blkio"
+# Of Linux on x86 and Arm. The module mmap lacks it.
+MAP_LOCKED = 0x2000
 
 
 class Disks:
@@ -29,6 +32,8 @@ class Disks:
 
     def limit(self, pid: int, mib_s: float) -> None:
         """Slows the disk down for this process, and kills the process when the benchmark ends."""
+        _lock_code(pid)
+
         device, rate, is_v1 = self._device(), round(mib_s * MIB), CGROUPS_V1.is_dir()
         group = (CGROUPS_V1 if is_v1 else CGROUPS_V2) / f"{self.folder.name}-{pid}"
         group.mkdir()
@@ -58,6 +63,13 @@ def disk_bytes(pids: Iterable[int], is_write: bool) -> int:
     """The bytes that these processes have written to disks, or read from them, as the kernel counts them."""
     pattern = r"^write_bytes: (\d+)" if is_write else r"^read_bytes: (\d+)"
     return sum(int(re.findall(pattern, Path(f"/proc/{pid}/io").read_text(), re.M)[0]) for pid in pids)
+
+
+def _lock_code(pid: int) -> None:
+    """Keeps a process's program and libraries in memory. Otherwise, a page fault could wait behind all its reads."""
+    for path in set(re.findall(r" r-xp .*? (/.*)", Path(f"/proc/{pid}/maps").read_text())):
+        with open(path, "rb") as file:
+            cleanup.enter_context(mmap.mmap(file.fileno(), 0, mmap.MAP_SHARED | MAP_LOCKED, mmap.PROT_READ))
 
 
 def _remove(group: Path, pid: int) -> None:
