@@ -194,7 +194,11 @@ fn generate(repository: &Path, results: &Results, links: &Links) -> Result<Vec<(
     let mut files = Vec::new();
     let mut performance = tables::performance(results);
     performance.extend(tables::summary(results));
-    performance.extend([("links", links.table()), ("links-sources", links.sources())]);
+    performance.extend([
+        ("links", links.blocks()),
+        ("links-objects", links.objects()),
+        ("links-sources", links.sources()),
+    ]);
     for (page, blocks) in [(PERFORMANCE, performance), (README, tables::summary(results))] {
         let mut text = page::read(&repository.join(page))?;
         for (name, block) in blocks {

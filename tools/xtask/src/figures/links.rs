@@ -1,4 +1,4 @@
-//! The results of `tools/bench/links.py`, and the table and chart that show them.
+//! The results of `tools/bench/links.py`, and the tables and chart that show them.
 //!
 //! That script compares the stores over network links of limited rate.
 
@@ -10,22 +10,30 @@ use super::{
 use serde::Deserialize;
 use std::collections::BTreeMap;
 
-/// The ID and the name of each store.
-const STORES: [(&str, &str); 3] = [("quarry", "Quarry"), ("mooncake", "Mooncake"), ("sockets", "plain sockets")];
+/// The ID and the name of a store.
+type Store = (&'static str, &'static str);
+const QUARRY: Store = ("quarry", "Quarry");
+const SOCKETS: Store = ("sockets", "plain sockets");
+const STORES: [Store; 3] = [QUARRY, ("mooncake", "Mooncake"), SOCKETS];
 /// A case, one of its phases, and the label of the row.
 type Row = (&'static str, &'static str, &'static str);
-const ROWS: [Row; 9] = [
+/// The rows of blocks, which all stores have.
+const ROWS: [Row; 6] = [
     ("scale", "put", "eight clients put"),
     ("scale", "get", "eight clients get"),
     ("hot", "get", "eight clients get the same prefix"),
     ("one", "put", "one fast client puts"),
     ("one", "get", "one fast client gets"),
     ("grow", "joined", "four clients put after an empty node has joined"),
+];
+const OBJECT_ROWS: [Row; 5] = [
     ("checkpoint", "save", "eight clients save an object each"),
     ("checkpoint", "load own", "eight clients load their own object"),
     ("checkpoint", "load same", "eight clients load the same object"),
+    ("ranks", "save", "32 clients save on three nodes"),
+    ("disks", "save", "eight clients save on three busy disks, as a share of the disks' rate"),
 ];
-/// The chart has every row, but room only for short labels.
+/// The chart has room only for short labels.
 const CHART_LABELS: [&str; ROWS.len()] = [
     "eight clients put",
     "eight clients get",
@@ -33,9 +41,6 @@ const CHART_LABELS: [&str; ROWS.len()] = [
     "one fast client puts",
     "one fast client gets",
     "four put after a join",
-    "eight save objects",
-    "eight load objects",
-    "eight load one object",
 ];
 /// With a smaller share of idle CPU, the cores may have been the limit instead of the links.
 const CPU_IDLE_MIN: f64 = 0.05;
@@ -68,15 +73,24 @@ struct Figures {
 }
 
 impl Links {
-    /// All rows. A dagger marks a figure that the CPU may have limited.
-    pub(super) fn table(&self) -> String {
+    pub(super) fn blocks(&self) -> String {
+        self.table(&ROWS, &STORES)
+    }
+
+    /// Mooncake has no objects.
+    pub(super) fn objects(&self) -> String {
+        self.table(&OBJECT_ROWS, &[QUARRY, SOCKETS])
+    }
+
+    /// A dagger marks a figure that the CPU may have limited.
+    fn table(&self, rows: &[Row], stores: &[Store]) -> String {
         if self.0.is_empty() {
             return NOT_MEASURED.to_owned();
         }
         let row = |row: &Row| {
-            let wire = self.figures(STORES[0].0, row).map(|it| format!("{:.2}", it.client_wire));
-            let mut cells = self.shares(row);
-            for (cell, (store, _)) in cells.iter_mut().zip(STORES) {
+            let wire = self.figures(QUARRY.0, row).map(|it| format!("{:.2}", it.client_wire));
+            let mut cells = self.shares(row, stores);
+            for (cell, (store, _)) in cells.iter_mut().zip(stores) {
                 if self.figures(store, row).is_some_and(|it| it.cpu_idle < CPU_IDLE_MIN) {
                     cell.insert_str(0, "† ");
                 }
@@ -84,10 +98,12 @@ impl Links {
             let (_, _, label) = *row;
             line(label, cells.into_iter().chain([wire.unwrap_or_else(|| MISSING.to_owned())]))
         };
-        let header = format!("{} | Quarry's bytes per payload byte", header());
+        let is_measured = |row: &&Row| stores.iter().any(|(store, _)| self.figures(store, row).is_some());
+        let names: Vec<_> = stores.iter().map(|(_, name)| *name).collect();
+        let header = format!("share of the links' rate | {} | Quarry's bytes per payload byte", names.join(" | "));
         format!(
             "{}\n† The CPU was less than {:.0} % idle, so the store may do better with more cores.",
-            table(&header, ROWS.iter().map(row)),
+            table(&header, rows.iter().filter(is_measured).map(row)),
             100.0 * CPU_IDLE_MIN
         )
     }
@@ -96,11 +112,11 @@ impl Links {
     pub(super) fn chart(&self) -> Chart {
         let group = |(row, label): (&Row, &str)| {
             let values = STORES.map(|(store, _)| self.figures(store, row).map(|it| it.of_ideal));
-            let bars = values.into_iter().zip(self.shares(row)).map(|(value, label)| Bar { value, label });
+            let bars = values.into_iter().zip(self.shares(row, &STORES)).map(|(value, label)| Bar { value, label });
             Group { label: label.to_owned(), bars: bars.collect() }
         };
         Chart {
-            title: "Blocks and objects on eight data nodes: share of the links' rate",
+            title: "Blocks on eight data nodes: share of the links' rate",
             series: STORES.map(|(_, name)| name).into_iter().zip([BLUE, ORANGE, GREY]).collect(),
             groups: ROWS.iter().zip(CHART_LABELS).map(group).collect(),
         }
@@ -110,12 +126,13 @@ impl Links {
         self.0.iter().find(|it| it.store == store && it.case == *case)?.phases.get(*phase)
     }
 
-    fn shares(&self, row: &Row) -> [String; 3] {
-        STORES.map(|(store, _)| match self.figures(store, row) {
+    fn shares(&self, row: &Row, stores: &[Store]) -> Vec<String> {
+        let share = |(store, _): &Store| match self.figures(store, row) {
             None => MISSING.to_owned(),
             Some(it) if it.done < 1.0 => format!("{:.2} ({:.1} % failed)", it.of_ideal, 100.0 * (1.0 - it.done)),
             Some(it) => format!("{:.2}", it.of_ideal),
-        })
+        };
+        stores.iter().map(share).collect()
     }
 
     /// A line for each build, day and machine.
@@ -130,10 +147,6 @@ impl Links {
         }
         sources.concat()
     }
-}
-
-fn header() -> String {
-    format!("share of the links' rate | {}", STORES.map(|(_, name)| name).join(" | "))
 }
 
 #[cfg(test)]
@@ -155,7 +168,7 @@ mod tests {
             measured("scale", "mooncake", "put", [0.6, 0.9, 0.75]),
         ]))
         .unwrap();
-        let table = links.table();
+        let table = links.blocks();
         assert!(table.contains("| eight clients put | 0.80 | 0.60 (10.0 % failed) | – | 1.02 |"), "{table}");
         assert!(table.contains("has joined | † 0.70 | – | – | 1.02 |"), "{table}");
         assert_eq!(links.sources(), "- quarry: one run on 2026-01-02; m.\n- mooncake: one run on 2026-01-02; m.\n");
@@ -164,10 +177,17 @@ mod tests {
     }
 
     #[test]
-    fn the_published_figures_are_from_one_day_and_one_machine() {
+    fn the_figures_of_a_published_table_are_from_one_day_and_one_machine() {
         let Links(all) = serde_json::from_str(include_str!("../../../../docs/performance/links.json")).unwrap();
-        for it in &all {
-            assert_eq!((&it.day, &it.machine), (&all[0].day, &all[0].machine), "run `cargo xtask figures --links`");
+        for rows in [&ROWS[..], &OBJECT_ROWS] {
+            let shown: Vec<_> = all.iter().filter(|it| rows.iter().any(|(case, ..)| it.case == *case)).collect();
+            for it in &shown {
+                assert_eq!(
+                    (&it.day, &it.machine),
+                    (&shown[0].day, &shown[0].machine),
+                    "run `cargo xtask figures --links`"
+                );
+            }
         }
     }
 }
