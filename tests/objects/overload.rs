@@ -2,12 +2,12 @@
 
 use crate::{
     rig::{FIRST, Rig, SECOND, Setup},
-    site::{PAGE, PATIENCE, content},
+    site::{PAGE, PATIENCE, SMALL, content},
     store::Backend,
 };
 use futures::future::join_all;
 use quarry_client::{ObjectOptions, Options, UploadMode};
-use quarry_tests::{Member, strace::Strace};
+use quarry_tests::{Member, Signal, calls, strace::Strace};
 use std::time::Duration;
 use tokio::time::timeout;
 
@@ -55,4 +55,20 @@ async fn a_save_still_fails_when_a_disk_that_it_needs_hangs() {
         error.is_retryable() && ["holder", "node-102"].iter().any(|it| error.to_string().contains(it)),
         "{error:?}"
     );
+}
+
+#[tokio::test]
+async fn a_save_that_has_lost_a_holder_waits_beyond_its_timeout_for_the_repair() {
+    let mut rig = Setup { data_nodes: 3, config: &[("repair.holder_grace", "12s")], ..Setup::default() }.start().await;
+    let site = rig.site(Backend::Folder).await;
+    let client = rig.cluster.client_with(Options::default()).await;
+    let objects = client.objects(&site.objects.info().name).await.unwrap();
+    let writer = objects.create("saved").await.unwrap();
+    writer.write_page(0, content("saved", SMALL)).await.unwrap();
+
+    // Two of the three nodes hold the page. A node that stops in order is dead at once.
+    let journal = calls::node_status(&rig.cluster.address(FIRST)).await.unwrap().journal.unwrap();
+    rig.cluster.kill(if journal.pages == 1 { FIRST } else { SECOND }, Signal::TERM).await.unwrap();
+    writer.finish().await.unwrap();
+    rig.wait_for_pages(2).await;
 }

@@ -39,6 +39,8 @@ use tokio::{
 const RENEW_PERIOD: Duration = Duration::from_secs(SESSION_TTL.as_secs() / 6);
 /// Timeout of the abort of a dropped session. A session that is not aborted expires.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a publish waits for the repair of a page that has lost a holder: twice the default holder grace.
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Clone, Debug)]
 pub(crate) struct PutSession {
@@ -211,7 +213,7 @@ impl PutSession {
         self.shards.routed(&self.key, call).await.map(drop)
     }
 
-    /// Makes the stored pages an object. Waits until the timeout for restarted holders to confirm their pages.
+    /// Makes the stored pages an object. Waits for restarted holders to confirm their pages, or for the repair.
     pub(crate) async fn publish(
         &self,
         length: u64,
@@ -230,6 +232,7 @@ impl PutSession {
         send: impl Fn(Instant) -> F,
     ) -> Result<ObjectStat, ObjectError> {
         use publish_object_reply::Outcome;
+        let mut awaited_page = None;
         let began = Instant::now();
         let mut deadline = limit.step();
         let key = self.key.clone();
@@ -259,13 +262,31 @@ impl PutSession {
                     let what = format!("its pages have the checksum {:08x}, not {:08x}", it.found, checksum.0);
                     Err(ObjectError::Corrupt { key, what })
                 }
-                Outcome::UnconfirmedPage(_) if self.pause(began, deadline).await => continue,
                 Outcome::UnconfirmedPage(page) => {
-                    let last = format!("too few holders of page {page} have confirmed it since their restart");
+                    // The shard names the first such page, so a higher number shows that the repair advances.
+                    if awaited_page < Some(page) && Box::pin(self.has_nodes_for_repair(deadline)).await {
+                        deadline = deadline.max(limit.after(REPAIR_TIMEOUT));
+                    }
+                    awaited_page = awaited_page.max(Some(page));
+                    if self.pause(began, deadline).await {
+                        continue;
+                    }
+                    let last = format!("a holder of page {page} is down or recovering: see raft-admin health");
                     Err(PutError::Deadline { last }.into())
                 }
             };
         }
+    }
+
+    /// Whether enough data nodes are alive to give a page its minimum number of copies again.
+    async fn has_nodes_for_repair(&self, deadline: Instant) -> bool {
+        let control = self.shards.control();
+        if control.describe(deadline).await.is_err() {
+            return false;
+        }
+        let view = control.view().read();
+        let least = view.namespaces().find(|it| it.id == self.shards.namespace).map(|it| it.least);
+        least.is_some_and(|least| view.live_nodes().len() >= usize::from(least.max(2)))
     }
 
     async fn send_publish(
