@@ -64,7 +64,8 @@ async fn find_source(context: &Context, mut profile: Profile, region: &str) -> R
     let found = loop {
         // A profile that has keys may be its own source.
         let is_visited = roles.iter().any(|role| role.name() == profile.name());
-        let Some(role) = profile.get("role_arn").filter(|_| !is_visited) else {
+        let role = if is_visited { None } else { profile.get("role_arn") };
+        let Some(role) = role else {
             let found = keys_or_login(context, &profile).await?;
             break if found.is_some() { found } else { run_process(context, &profile).await? };
         };
