@@ -214,6 +214,12 @@ impl HolderWriter<'_> {
                 (WriteFailure::Operation(OperationError::Closed), Some(ArmStatus::Armed)) if !session.is_closing() => {}
                 // Retry once: another rejected write may have torn down the shared connection.
                 (_, Some(ArmStatus::Armed)) if !repeated => repeated = true,
+                // The rail's route was out of date, and its probe has chosen a new one.
+                (error, _)
+                    if !repeated && matches!(error.local_cause(), Some(FabricError::AddressNotAvailable { .. })) =>
+                {
+                    repeated = true;
+                }
                 (error, _) if error.local_cause().is_some() => return Err(error),
                 // Waiting for space may have left the write too little time. The next Arm finds a stalled node.
                 (error, _)
