@@ -108,8 +108,8 @@ groups:
         for: 2m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $value }} paths to data nodes of {{ $labels.cluster }} have the fault {{ $labels.fault }}"
-          description: "Clients avoid these nodes, and cannot read values that have no other copy."
+          summary: "{{ $value }} paths to nodes of {{ $labels.cluster }} have the fault {{ $labels.fault }}"
+          description: "Clients cannot read values that only such a data node holds, or use the groups that such a meta node leads."
           runbook_url: docs/operate/alerts.md#quarrypathfailed
       - alert: QuarryRailDown
         expr: "quarry_datanode_rail_up == 0"
@@ -149,8 +149,16 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} has a fault of its {{ $labels.cause }}"
-          description: "The node gives up its leaderships while the fault lasts."
+          description: "The node gives up its leaderships while the fault lasts. A lack of space stops writes instead."
           runbook_url: docs/operate/alerts.md#quarrymetaimpaired
+      - alert: QuarryMetadataNearBudget
+        expr: "max by (cluster) (quarry_meta_metadata_bytes{part=\"records\"} / quarry_meta_metadata_budget_bytes) > 0.7"
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The metadata of {{ $labels.cluster }} is near its budget"
+          description: "Near the budget, caches evict and other writes are refused."
+          runbook_url: docs/operate/alerts.md#quarrymetadatanearbudget
       - alert: QuarryFsyncSlow
         expr: "quarry:raft_fsync_seconds:p99_5m > 0.05"
         for: 5m

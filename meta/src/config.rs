@@ -4,6 +4,7 @@ use crate::{clock::WallClock, error::MetaError};
 use quarry_encryption::MasterKeySource;
 pub use quarry_meta_state::shard::Watermarks;
 pub use quarry_raft::Timing;
+use quarry_raft::{ProcessMemory, UnknownMemory};
 use quarry_trust::{Limits, Trust};
 use quarry_wire::{
     certificate::{Certificate, Role},
@@ -47,12 +48,16 @@ pub struct MetaConfig {
     pub snapshot_after_entries: u64,
     /// Log entries retained after a snapshot, for slightly lagging followers.
     pub entries_kept: u64,
+    /// The memory of the process, which sizes the log's cache and decides how a snapshot is loaded.
+    pub memory: Arc<dyn ProcessMemory>,
     /// Interval between leadership transfers for balancing. `None` disables balancing.
     pub balance_every: Option<Duration>,
     /// A data node that most meta nodes have not heard for this long is declared dead.
     pub node_silence: Duration,
     /// Eviction watermarks, in thousandths of a shard's memory on a data node. `low: 0` disables eviction.
     pub eviction: Watermarks,
+    /// The bytes of metadata that this node can hold; `None` for no limit. The smallest budget among the voters counts.
+    pub metadata_budget: Option<u64>,
     /// Whether a bootstrap enters the newest state version. Tests of updated clusters turn this off.
     pub bootstraps_newest_version: bool,
     /// Interval between compaction rounds of a shard. A round moves at most 16 MiB of slots.
@@ -96,9 +101,11 @@ impl MetaConfig {
             timing: Timing::default(),
             snapshot_after_entries: 50_000,
             entries_kept: 1_000,
+            memory: Arc::new(UnknownMemory),
             balance_every: Some(Duration::from_secs(1)),
             node_silence: Duration::from_secs(10),
             eviction: Watermarks::default(),
+            metadata_budget: None,
             bootstraps_newest_version: true,
             compact_every: Duration::from_secs(1),
             call_deadline: Duration::from_secs(10),

@@ -13,6 +13,7 @@
 //! | `members` | membership, leadership and state versions of the meta nodes | *Epochs are monotonic* |
 //! | `datanodes` | failure detection, calls to data nodes, their signatures | *Nothing unsigned* |
 //! | `space` | grants, extent lending, eviction and journal space | *Nothing leaks* |
+//! | `budget` | the voters' capacities, and eviction for the metadata budget | *Metadata is bounded* |
 //! | `copies` | moves, loads, repair and replenishing | *Durable means durable* |
 //! | `objects` | uploads, deletes in the origin, eviction of uploaded pages | *Deleted stays deleted* |
 //! | [`recovery`] | backups, restores and recovery from a lost quorum | *Whole or absent* |
@@ -35,6 +36,7 @@
 //!
 //! Every wait has a deadline: the caller's (`grpc-timeout`), or the configured one.
 
+mod budget;
 mod calls;
 mod clock;
 mod config;

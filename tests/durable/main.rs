@@ -4,6 +4,7 @@
 //! of unsynced writes.
 #![expect(clippy::unwrap_used, reason = "test helpers report failures by panicking")]
 
+mod budget;
 mod commands;
 mod commits;
 mod crashes;

@@ -1,4 +1,4 @@
-//! The steps to state versions 7 to 11.
+//! The steps to state versions 7 to 12.
 //!
 //! The ignored tests run a release of one of the versions 6 to 11 beside this build. The variables in `Build::binary` name
 //! the folders of their `quarry` and `raft-admin`; `cargo xtask upgrade` builds them and runs these tests.
@@ -340,8 +340,8 @@ async fn a_cluster_with_objects_can_be_rolled_back_until_its_upgrade_is_finished
         installation.restart(&mut cluster, member, Build::New).await;
     }
     cluster.wait_recovered(TIMEOUT).await.unwrap();
-    assert_eq!(cluster.raft_admin(&["finish-upgrade"]).await.expect_success()["state_version"], 11);
-    // Enough entries for a snapshot of version 11, which the restart reads.
+    assert_eq!(cluster.raft_admin(&["finish-upgrade"]).await.expect_success()["state_version"], 12);
+    // Enough entries for a snapshot of version 12, which the restart reads.
     for number in 180..240 {
         put_all(&values, number..number + 1, BYTES).await;
     }
@@ -353,7 +353,7 @@ async fn a_cluster_with_objects_can_be_rolled_back_until_its_upgrade_is_finished
     cluster.kill(first, Signal::TERM).await.unwrap();
     installation.install(Build::Objects);
     cluster.restart(first).unwrap();
-    wait_for_log(&cluster, first, "found storage version 6").await;
+    wait_for_log(&cluster, first, "found storage version 7").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -441,7 +441,7 @@ async fn a_cluster_of_version_9_drops_digests_and_can_be_rolled_back_until_its_u
     cluster.wait_recovered(TIMEOUT).await.unwrap();
     let health = Build::New.run(&cluster, "raft-admin", &["health"]).await;
     assert!(health.stderr.contains("objects keep no digests"), "{health:?}");
-    assert_eq!(cluster.raft_admin(&["finish-upgrade"]).await.expect_success()["state_version"], 11);
+    assert_eq!(cluster.raft_admin(&["finish-upgrade"]).await.expect_success()["state_version"], 12);
 
     // An upload that is open across the upgrade names its older parts by their checksums.
     parts.push(upload.put_part(4, "new").await.unwrap().choice());
@@ -461,7 +461,7 @@ async fn a_cluster_of_version_9_drops_digests_and_can_be_rolled_back_until_its_u
     cluster.kill(first, Signal::TERM).await.unwrap();
     installation.install(Build::Cold);
     cluster.restart(first).unwrap();
-    wait_for_log(&cluster, first, "found storage version 6").await;
+    wait_for_log(&cluster, first, "found storage version 7").await;
 
     // A backup of version 9 keeps its version.
     installation.install(Build::New);
@@ -508,7 +508,7 @@ async fn a_cluster_of_version_10_uploads_checkpoints_through_a_rollback_and_its_
         installation.restart(&mut cluster, member, Build::New).await;
     }
     cluster.wait_recovered(TIMEOUT).await.unwrap();
-    assert_eq!(cluster.raft_admin(&["finish-upgrade"]).await.expect_success()["state_version"], 11);
+    assert_eq!(cluster.raft_admin(&["finish-upgrade"]).await.expect_success()["state_version"], 12);
 
     upload(saved_before).await;
     upload(save(4).await).await;
@@ -525,7 +525,7 @@ async fn a_cluster_of_version_10_uploads_checkpoints_through_a_rollback_and_its_
     cluster.kill(first, Signal::TERM).await.unwrap();
     installation.install(Build::Tier);
     cluster.restart(first).unwrap();
-    wait_for_log(&cluster, first, "found storage version 6").await;
+    wait_for_log(&cluster, first, "found storage version 7").await;
 
     installation.install(Build::New);
     restore(&mut cluster, &[&backup]).await;
@@ -594,7 +594,7 @@ async fn a_cluster_of_version_11_keeps_values_and_objects_through_a_rollback_and
         installation.restart(&mut cluster, member, Build::New).await;
     }
     cluster.wait_recovered(TIMEOUT).await.unwrap();
-    assert_eq!(cluster.raft_admin(&["finish-upgrade"]).await.expect_success()["state_version"], 11);
+    assert_eq!(cluster.raft_admin(&["finish-upgrade"]).await.expect_success()["state_version"], 12);
 
     assert_values(&values, 0..240, BYTES).await;
     objects.put("after", "new").await.unwrap();

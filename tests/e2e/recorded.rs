@@ -109,9 +109,9 @@ async fn cluster_written_by_version_0_1_opens_with_its_state() {
     assert_eq!(fs::read(&node_file).unwrap()[8], 1);
     assert!(admin("health").await.stderr.contains("run raft-admin finish-upgrade"));
     let finished = admin("finish-upgrade").await;
-    assert!(finished.succeeded() && finished.stdout.contains("11"), "{finished:?}");
+    assert!(finished.succeeded() && finished.stdout.contains("12"), "{finished:?}");
     assert!(!admin("health").await.stderr.contains("finish-upgrade"));
-    assert_eq!(fs::read(&node_file).unwrap()[8], 6);
+    assert_eq!(fs::read(&node_file).unwrap()[8], 7);
     assert_eq!(blocks.get("k1").await.unwrap().unwrap().bytes, "again");
     client.close().await.unwrap();
     cluster.stop().await.unwrap();

@@ -83,6 +83,7 @@ impl LoadPlanner {
         jobs: &mut Driver<()>,
     ) -> Result<(), Refusal> {
         let shard = self.context.shard();
+        shard.admission.admit_load(namespace)?;
         let mut replans = 0;
         while !keys.is_empty() {
             while jobs.try_collect().is_some() {}

@@ -6,6 +6,7 @@
 use crate::{
     datanodes::{
         cache_disks::CacheDisks,
+        client_reports::ClientReports,
         disks::MissingDisks,
         duplicates::Duplicates,
         judge::{Findings, Silences},
@@ -67,6 +68,7 @@ pub(crate) struct NodeLiveness {
     registering: Mutex<BTreeSet<NodeId>>,
     journals: Mutex<BTreeMap<NodeId, JournalReport>>,
     pub(crate) paths: PathReports,
+    pub(crate) client_reports: ClientReports,
     pub(crate) cache_disks: CacheDisks,
     pub(crate) missing_disks: MissingDisks,
     pub(crate) duplicates: Duplicates,
@@ -96,6 +98,7 @@ impl NodeLiveness {
             registering,
             journals,
             paths,
+            client_reports: ClientReports::new(now),
             cache_disks,
             missing_disks,
             duplicates,
@@ -201,7 +204,7 @@ impl NodeLiveness {
     /// The reply to `Silences`.
     pub(crate) fn report(&self, directory: &Directory, now: Instant) -> v1::SilencesReply {
         let nodes = self.silences(directory, now).into_values().collect();
-        v1::SilencesReply { generation: directory.generation().0, nodes, wall_ms: 0 }
+        v1::SilencesReply { generation: directory.generation().0, nodes, wall_ms: 0, capacity: None }
     }
 
     /// The silence at `now` of each node that is up. It is zero for a node that was heard later, or is registering.

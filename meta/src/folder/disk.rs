@@ -26,7 +26,9 @@ pub(crate) const STORAGE_VERSION_COLD: u32 = 4;
 pub(crate) const STORAGE_VERSION_DIGESTS: u32 = 5;
 /// The same for state version 11.
 pub(crate) const STORAGE_VERSION_KEEPS: u32 = 6;
-const STORAGE_VERSIONS: RangeInclusive<u32> = STORAGE_VERSION..=STORAGE_VERSION_KEEPS;
+/// The same for state version 12.
+pub(crate) const STORAGE_VERSION_BUDGET: u32 = 7;
+const STORAGE_VERSIONS: RangeInclusive<u32> = STORAGE_VERSION..=STORAGE_VERSION_BUDGET;
 const RAFT: &str = "raft";
 /// The staging folder of a restore or a recovery.
 const STAGED: &str = "raft.next";

@@ -1,6 +1,6 @@
 //! Asks the other meta nodes for their `Silences`: which data nodes they miss, and what their clocks show.
 //!
-//! The failure detector and the check of this node's clock use it.
+//! The failure detector and the check of this node's clock use it. The replies also carry the capacities for the budget.
 
 use parking_lot::Mutex;
 use quarry_proto::{rpc, v1};
@@ -46,7 +46,7 @@ async fn call(channel: Channel) -> Option<v1::SilencesReply> {
     let status = rpc::status(&v1::StatusRequest {}).send(channel, None).await.ok()?;
     let silence = |it: &v1::DataNodeStatus| v1::Silence { node: it.node, silent_ms: it.silent_ms, third_last_ms: None };
     let nodes = status.data_nodes.iter().map(silence).collect();
-    Some(v1::SilencesReply { generation: status.generation, nodes, wall_ms: 0 })
+    Some(v1::SilencesReply { generation: status.generation, nodes, wall_ms: 0, capacity: None })
 }
 
 #[cfg(test)]
@@ -76,6 +76,6 @@ mod tests {
         tokio::spawn(server.serve_with_incoming(TcpIncoming::from(listener)));
         let reply = call(Channel::from_shared(address).unwrap().connect_lazy()).await;
         let nodes = vec![v1::Silence { node: 101, silent_ms: 12_000, third_last_ms: None }];
-        assert_eq!(reply, Some(v1::SilencesReply { generation: 3, nodes, wall_ms: 0 }));
+        assert_eq!(reply, Some(v1::SilencesReply { generation: 3, nodes, wall_ms: 0, capacity: None }));
     }
 }

@@ -1,5 +1,5 @@
 //! Upgrades of the state version from 6: version 7 adds durable values, 8 adds objects, 9 frees evicted cold slabs at
-//! once, 10 keeps the digests of objects, and 11 lets due markers suspend TTLs.
+//! once, 10 keeps the digests of objects, 11 lets due markers suspend TTLs, and 12 enforces the metadata budget.
 //!
 //! A cluster keeps its version, and can be rolled back, until it needs an [`Upgrade`]. It *uses* the upgrade once the
 //! directory has a namespace for it or a shard has applied one of its commands. Either is proposed only after every
@@ -21,8 +21,8 @@ use crate::{
 };
 use futures::future::join_all;
 use quarry_meta_state::{
-    Directory, SNAPSHOT_BASE, SNAPSHOT_COLD, SNAPSHOT_DIGESTS, SNAPSHOT_DURABLE, SNAPSHOT_KEEPS, SNAPSHOT_OBJECTS,
-    SNAPSHOT_VERSION, Shard, StateVersion,
+    Directory, SNAPSHOT_BASE, SNAPSHOT_BUDGET, SNAPSHOT_COLD, SNAPSHOT_DIGESTS, SNAPSHOT_DURABLE, SNAPSHOT_KEEPS,
+    SNAPSHOT_OBJECTS, SNAPSHOT_VERSION, Shard, StateVersion,
     directory::{DirectoryCommand, MemberChange},
     shard::{ColdCommand, ShardCommand, durable::DurableCommand, objects::ObjectCommand},
 };
@@ -59,6 +59,7 @@ pub(crate) enum Upgrade {
     ColdEviction,
     Digests,
     Keeps,
+    Budget,
 }
 
 impl Upgrade {
@@ -69,6 +70,7 @@ impl Upgrade {
             Self::ColdEviction => SNAPSHOT_COLD as u32,
             Self::Digests => SNAPSHOT_DIGESTS as u32,
             Self::Keeps => SNAPSHOT_KEEPS as u32,
+            Self::Budget => SNAPSHOT_BUDGET as u32,
         }
     }
 
@@ -79,6 +81,7 @@ impl Upgrade {
             Self::ColdEviction => disk::STORAGE_VERSION_COLD,
             Self::Digests => disk::STORAGE_VERSION_DIGESTS,
             Self::Keeps => disk::STORAGE_VERSION_KEEPS,
+            Self::Budget => disk::STORAGE_VERSION_BUDGET,
         }
     }
 
@@ -89,6 +92,7 @@ impl Upgrade {
             Self::ColdEviction => "fast evictions",
             Self::Digests => "the digests of objects",
             Self::Keeps => "TTLs that wait for markers",
+            Self::Budget => "limits on metadata",
         }
     }
 }
@@ -101,7 +105,7 @@ struct Step {
 }
 
 /// Oldest first. An earlier build may have raised the directory to version 9, and stopped before the shards followed.
-const STEPS: [Step; 3] = [
+const STEPS: [Step; 4] = [
     Step {
         upgrade: Upgrade::ColdEviction,
         version: StateVersion::V9,
@@ -109,6 +113,7 @@ const STEPS: [Step; 3] = [
     },
     Step { upgrade: Upgrade::Digests, version: StateVersion::V10, enable: || ShardCommand::EnableVersion10 },
     Step { upgrade: Upgrade::Keeps, version: StateVersion::V11, enable: || ShardCommand::EnableVersion11 },
+    Step { upgrade: Upgrade::Budget, version: StateVersion::V12, enable: || ShardCommand::EnableVersion12 },
 ];
 
 /// Decides when the groups may enter a newer state version.
@@ -167,8 +172,8 @@ impl Upgrader {
     pub(crate) async fn finish(&self, deadline: Instant) -> Result<(), Refusal> {
         self.groups.directory.leads()?;
         if !self.groups.directory.read(|state| state.has_entered(StateVersion::NEWEST)) {
-            self.enter(Upgrade::Keeps, deadline).await?;
-            self.groups.directory.propose(DirectoryCommand::EnableVersion11, deadline).await?;
+            self.enter(Upgrade::Budget, deadline).await?;
+            self.groups.directory.propose(DirectoryCommand::EnableVersion12, deadline).await?;
         }
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! The metrics of grants, commits, memory, leaderships and data nodes. Handlers and background jobs call one function
 //! here for each event, and the gauges are set from the replicas.
 
-use super::{durable, namespaces, objects, tier};
+use super::{durable, namespace_series, objects, tier};
 use ::metrics::{Histogram, Unit, counter, describe_counter, describe_gauge, describe_histogram, gauge, histogram};
 use quarry_meta_state::{
     Shard,
@@ -43,9 +43,10 @@ const VOTERS: &str = "quarry_meta_voters";
 /// Registers the descriptions of this crate's metrics with the installed recorder.
 pub fn describe_metrics() {
     durable::describe();
-    namespaces::describe();
+    namespace_series::describe();
     objects::describe();
     tier::describe();
+    super::budget::describe();
     describe_histogram!(PROPOSAL_COMMANDS, Unit::Count, "Commands batched into one log entry.");
     describe_counter!(
         GRANTS,
@@ -92,7 +93,7 @@ pub fn describe_metrics() {
         Unit::Count,
         "Data nodes that another meta node hears and this one does not. Above 0, this node gives up its leaderships."
     );
-    describe_gauge!(IMPAIRED, "1 while this node's machine has a fault, by cause: clock, disk, connections.");
+    describe_gauge!(IMPAIRED, "1 while this node's machine has a fault, by cause: clock, disk, connections, space.");
     describe_gauge!(GROUPS_LED, Unit::Count, "Raft groups that this node leads.");
     describe_counter!(
         LEADER_MOVES,
@@ -129,7 +130,7 @@ pub fn describe_metrics() {
     describe_gauge!(
         FAILED_PATHS,
         Unit::Count,
-        "Paths from clients and data nodes to live data nodes that are reported as failed, by fault: no_reply, no_data, no_writes, slow."
+        "Paths from clients and data nodes to live data nodes that are reported as failed, by fault: no_reply, no_data, no_writes, slow. The fault meta_no_reply counts the paths from clients to meta nodes, also to stopped ones."
     );
     describe_gauge!(
         VOTERS,
@@ -303,12 +304,13 @@ pub(crate) fn set_shard_gauges(shard: ShardId, gauges: &ShardGauges) {
 
 /// Sets the number of reported paths with each fault.
 #[expect(clippy::cast_precision_loss, reason = "gauges are floating point; the reports are bounded")]
-pub(crate) fn failed_paths(paths: &[v1::FailedPathStatus]) {
+pub(crate) fn failed_paths(paths: &[v1::FailedPathStatus], to_metas: &[v1::FailedPathStatus]) {
     use v1::PathFault::{NoData, NoReply, NoWrites, Slow};
     for (fault, name) in [(NoReply, "no_reply"), (NoData, "no_data"), (NoWrites, "no_writes"), (Slow, "slow")] {
         let reports = paths.iter().filter(|it| it.fault() == fault).map(|it| it.clients as usize + it.peers.len());
         gauge!(FAILED_PATHS, "fault" => name).set(reports.sum::<usize>() as f64);
     }
+    gauge!(FAILED_PATHS, "fault" => "meta_no_reply").set(to_metas.iter().map(|it| it.clients).sum::<u32>());
 }
 
 /// Sets the number of voters in the directory's group, or 0 if `own` is not a voter.

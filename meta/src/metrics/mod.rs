@@ -6,12 +6,16 @@
 //! | --- | --- |
 //! | `general` | grants, commits, memory, leaderships and data nodes |
 //! | `namespaces` | hits, stores and evictions by namespace |
+//! | `namespace_series` | the export of those, and of what each namespace occupies |
 //! | `durable` | durable values, their loads and repair |
 //! | `objects` | objects and their uploads |
+//! | `budget` | the metadata and its budget, which every node reports because every node holds it |
 //! | `tier` | the disk tier |
 
+pub(crate) mod budget;
 pub(crate) mod durable;
 mod general;
+pub(crate) mod namespace_series;
 pub(crate) mod namespaces;
 pub(crate) mod objects;
 pub(crate) mod tier;

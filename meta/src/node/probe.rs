@@ -6,7 +6,7 @@ use crate::{
     groups::Groups,
     members::{health::Health, leadership},
     metrics,
-    service::status::StatusReporter,
+    service::{status::StatusReporter, usage},
 };
 use parking_lot::Mutex;
 use quarry_meta_state::{
@@ -104,6 +104,12 @@ impl MetaProbe {
         maps.finish()
     }
 
+    /// The metrics of the namespaces in Prometheus' text format. The recorder does not have them.
+    #[must_use]
+    pub fn namespace_metrics(&self) -> String {
+        usage::series(&self.groups).to_string()
+    }
+
     /// Updates the node's gauges; call it before each scrape. Those of the shards change at most once per second.
     pub fn record_metrics(&self) {
         self.config.trust.record_metrics();
@@ -115,13 +121,13 @@ impl MetaProbe {
         metrics::groups_led(leadership::count_led(&self.groups));
         let status = self.groups.directory.group.status();
         metrics::voters(status.node, &status.members);
-        self.groups.namespace_uses();
         let mut last_scan = self.last_scan.lock();
         if last_scan.is_some_and(|at| at.elapsed() < SCAN_INTERVAL) {
             return;
         }
         for shard in self.groups.shards.iter() {
             let gauges = shard.hosted.log_now().map(|now| metrics::ShardGauges::measure(&shard.hosted.frozen(), now));
+            metrics::budget::record(shard.id, shard.hosted.read(Shard::metadata), shard.admission.budget());
             metrics::set_shard_gauges(shard.id, &gauges.unwrap_or_default());
             let totals = shard.hosted.log_now().map(|now| (shard.hosted.read(Shard::object_totals), now));
             let (totals, now) = totals.unwrap_or_default();
@@ -132,7 +138,7 @@ impl MetaProbe {
             // Peers go on reporting a dead node, which has its own metric.
             failed_paths.retain(|path| directory.regions_of(NodeId(path.node)).any(|region| region.state.up));
         });
-        metrics::failed_paths(&failed_paths);
+        metrics::failed_paths(&failed_paths, &self.status.failed_meta_paths());
         let (alive, all) = self.groups.directory.read(|directory| {
             let up = |node: NodeId| directory.regions_of(node).any(|region| region.state.up);
             let nodes = || directory.nodes().filter(|node| directory.regions_of(node.id).next().is_some());

@@ -2,6 +2,7 @@
 
 use super::{FIRST_GENERATION, MetaNode, credentials};
 use crate::{
+    budget,
     calls::gate::Gate,
     config::{MetaConfig, ObjectsConfig, ReadsConfig, RepairConfig},
     copies::{
@@ -90,6 +91,8 @@ impl MetaNode {
             timing: config.timing,
             snapshot_after_entries: config.snapshot_after_entries,
             entries_kept: config.entries_kept,
+            log_cache_bytes: config.memory.log_cache_bytes(),
+            memory: Arc::clone(&config.memory),
             propose_deadline: config.call_deadline,
             state_versions: INITIAL_VERSIONS,
             keys,
@@ -127,6 +130,7 @@ impl MetaNode {
         let groups = Arc::new(Groups::new(directory, shards.into()));
         let upgrader = Upgrader::start(Arc::clone(&config), host.clone(), Arc::clone(&groups), &mut tasks);
         let holders = Arc::new(Holders::new(Arc::clone(&config), Arc::clone(&groups)));
+        tasks.spawn(budget::Voters::new(Arc::clone(&config), host.clone(), Arc::clone(&groups)).run());
         spawn_memory_tasks(&config, &groups, &liveness, &holders, &mut tasks);
         spawn_copy_tasks(&config, repair, &groups, &liveness, &holders, &mut tasks);
 
@@ -162,15 +166,16 @@ impl MetaNode {
         monitors.spawn(examiner.run());
 
         let counters = Counters::default();
-        let status = Arc::new(StatusReporter::new(
-            Arc::clone(&config),
+        let status = Arc::new(StatusReporter {
+            config: Arc::clone(&config),
             repair,
-            host.clone(),
-            Arc::clone(&groups),
-            Arc::clone(&liveness),
-            Arc::clone(&health),
-            counters.clone(),
-        ));
+            unuploaded_percent: objects.unuploaded_percent,
+            host: host.clone(),
+            groups: Arc::clone(&groups),
+            liveness: Arc::clone(&liveness),
+            health: Arc::clone(&health),
+            counters: counters.clone(),
+        });
         let gate = Arc::new(Gate::new(config.call_deadline));
         tasks.spawn(exclusion::detect(
             Arc::clone(&config),
@@ -223,7 +228,8 @@ impl MetaNode {
             allocator,
             Arc::clone(&upgrader),
         );
-        let registry = RegistryService::new(Arc::clone(&gate), Arc::clone(&config), Arc::clone(&groups), liveness);
+        let registry =
+            RegistryService::new(Arc::clone(&gate), Arc::clone(&config), host.clone(), Arc::clone(&groups), liveness);
         let admin = AdminService::new(
             Arc::clone(&gate),
             Arc::clone(&config),
@@ -332,6 +338,9 @@ fn spawn_memory_tasks(
         let move_planner = Arc::new(MovePlanner::new(CopyContext::new(config, groups, liveness, holders, index)));
         tasks.spawn(Evictor::new(config.eviction, Arc::clone(groups), index, Arc::clone(&move_planner)).run());
         tasks.spawn(move_planner.compact());
+        if may_evict {
+            tasks.spawn(budget::run_evictor(Arc::clone(groups), index));
+        }
     }
 }
 

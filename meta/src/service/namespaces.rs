@@ -12,6 +12,7 @@ use crate::{
     groups::Groups,
     objects::Origins,
     replica::grants::request_refused,
+    shard::admission::Growth,
     space::purger::{leftovers, total_leftovers},
 };
 use quarry_meta_state::{
@@ -135,6 +136,7 @@ impl NamespacesService {
         let after = if request.after.is_empty() { None } else { Some(convert::key(&request.after)?) };
         let drop_unuploaded = request.drop_unuploaded;
         let request = request_id(request.request, 0)?;
+        shard.admission.admit(namespace, Growth::Outcome { keys: 0 }, deadline).await?;
         let command = ShardCommand::Purge(PurgeCommand::Clear { request, namespace, after, drop_unuploaded });
         let done = shard.hosted.propose(command, deadline).await?;
         let Purged { dropped, kept, after } = match done.outcome {

@@ -1,6 +1,7 @@
 //! Builds the reply to `Status` from this node's local state. Needs no leader.
 
 use crate::{
+    budget,
     config::{MetaConfig, RepairConfig},
     copies::repair,
     datanodes::liveness::NodeLiveness,
@@ -8,10 +9,15 @@ use crate::{
     members::{
         change::{message, steps},
         health::Health,
+        impairments::disk_warning,
         marks,
     },
     replica::{hosted::Hosted, machine::Replicated},
-    service::messages::{data_node, namespace},
+    service::{
+        messages::{data_node, namespace},
+        usage,
+    },
+    space::journals::is_unuploaded_share_full,
 };
 use quarry_meta_state::{
     Directory, SNAPSHOT_VERSION, Shard,
@@ -20,34 +26,24 @@ use quarry_meta_state::{
 use quarry_proto::{counters::Counters, v1};
 use quarry_raft::{Host, Role as RaftRole, Timing};
 use quarry_wire::{ids::NodeId, units::millis};
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 use tokio::time::Instant;
 
 /// Reads the components that a status reply describes.
 pub(crate) struct StatusReporter {
-    config: Arc<MetaConfig>,
-    repair: RepairConfig,
-    host: Host,
-    groups: Arc<Groups>,
-    liveness: Arc<NodeLiveness>,
-    health: Arc<Health>,
-    counters: Counters,
+    pub(crate) config: Arc<MetaConfig>,
+    pub(crate) repair: RepairConfig,
+    /// The share of a journal that may await an upload.
+    pub(crate) unuploaded_percent: u8,
+    pub(crate) host: Host,
+    pub(crate) groups: Arc<Groups>,
+    pub(crate) liveness: Arc<NodeLiveness>,
+    pub(crate) health: Arc<Health>,
+    pub(crate) counters: Counters,
 }
 
 impl StatusReporter {
-    pub(crate) const fn new(
-        config: Arc<MetaConfig>,
-        repair: RepairConfig,
-        host: Host,
-        groups: Arc<Groups>,
-        liveness: Arc<NodeLiveness>,
-        health: Arc<Health>,
-        counters: Counters,
-    ) -> Self {
-        Self { config, repair, host, groups, liveness, health, counters }
-    }
-
-    /// Builds the reply. Scans all slots.
+    /// Builds the reply.
     pub(crate) fn status(&self) -> v1::StatusReply {
         let now = Instant::now();
         let (under_way, done, metas, retired) = self.groups.directory.read(|directory| {
@@ -56,6 +52,7 @@ impl StatusReporter {
             let retired: Vec<u64> = directory.retired().map(|node| node.0).collect();
             (directory.change_under_way().cloned(), directory.change_done().cloned(), metas, retired)
         });
+        let full_shares = self.full_unuploaded_shares();
         let (bootstrapped, generation, data_nodes, neediest) = self.groups.directory.read(|directory| {
             let labels = |node| directory.node(NodeId(node)).map(|it| it.labels.clone()).unwrap_or_default();
             let data_nodes = directory.nodes().filter_map(|node| data_node(directory, node.id)).map(|info| {
@@ -76,6 +73,7 @@ impl StatusReporter {
                     zone: labels(info.node).zone,
                     journal: self.liveness.journal(NodeId(info.node)),
                     disk: self.liveness.cache_disks.of(NodeId(info.node)),
+                    unuploaded_share_full: full_shares.contains(&NodeId(info.node)),
                     missing_disk: self.liveness.missing_disks.of(NodeId(info.node), now),
                     duplicates: self.liveness.duplicates.of(NodeId(info.node), now),
                 }
@@ -96,6 +94,7 @@ impl StatusReporter {
             groups: std::iter::once(group_status(&self.groups.directory, timing)).chain(shards).collect(),
             data_nodes,
             failed_paths: self.failed_paths(),
+            client_reports: Some(self.liveness.client_reports.status(now)),
             counters: self.counters.read(),
             space: (self.groups.directory.read(unlent).into_iter())
                 .chain(self.groups.shards.iter().flat_map(|shard| space(&shard.hosted.frozen())))
@@ -116,7 +115,9 @@ impl StatusReporter {
             outage_timeout_ms: findings.outage_timeout.map_or(0, millis),
             unheard: findings.unheard.iter().map(|node| node.0).collect(),
             draining: self.host.is_draining(),
+            metadata: self.groups.shards.iter().filter_map(budget::status).collect(),
             impairments: self.health.impairments(),
+            disk_warning: disk_warning(self.config.node, self.host.disk_space()),
             durable: self
                 .groups
                 .shards
@@ -125,13 +126,31 @@ impl StatusReporter {
                 .collect(),
             state_version_read: SNAPSHOT_VERSION.into(),
             state_version: crate::members::upgrade::entered_version(&self.groups),
-            namespace_uses: self.groups.namespace_uses(),
+            namespace_uses: usage::counts(&self.groups),
+            footprints: usage::footprints(&self.groups),
+            eviction_off: self.config.eviction.low == 0,
             upgrade_unfinished: bootstrapped && !crate::members::upgrade::is_finished(&self.groups),
         }
     }
 
     pub(crate) fn failed_paths(&self) -> Vec<v1::FailedPathStatus> {
         self.liveness.paths.status(Instant::now())
+    }
+
+    pub(crate) fn failed_meta_paths(&self) -> Vec<v1::FailedPathStatus> {
+        self.liveness.client_reports.meta_paths.status(Instant::now())
+    }
+
+    /// The data nodes whose journals take few more pages that await an upload.
+    fn full_unuploaded_shares(&self) -> BTreeSet<NodeId> {
+        let mut nodes = self.groups.data_nodes();
+        nodes.retain(|node| {
+            let Some(journal) = self.liveness.journal(*node) else { return false };
+            let shards = self.groups.shards.iter();
+            let used = shards.map(|shard| shard.hosted.read(|state| state.unuploaded_bytes(*node))).sum();
+            is_unuploaded_share_full(&journal, self.unuploaded_percent, used)
+        });
+        nodes
     }
 
     /// The census of a shard at state version 7.
@@ -231,6 +250,7 @@ fn space(state: &Shard) -> Vec<v1::SpaceStatus> {
     rows[0].keys = state.values() as u64;
     rows[0].short_values = state.short_values() as u64;
     rows[0].pins = state.pins() as u64;
+    rows[0].held_by_pins_bytes = state.held_by_pins().map(|(_, bytes)| bytes).sum();
     rows
 }
 

@@ -4,9 +4,20 @@
 //! parts, such as an eviction, which blocks the victims' leases while its command is proposed.
 
 use super::{
-    drains::Drains, eviction::Eviction, homes::Homes, loads::LoadQueue, moves::MoveState, objects::ObjectWork,
-    page_moves::PageMoves, page_queue::PageQueue, read_leases::Horizon, reclaim::ReclaimState, slab_leases::SlabLeases,
-    tier::TierWork, tree::TreeCache,
+    admission::{Admitter, Growth},
+    drains::Drains,
+    eviction::Eviction,
+    homes::Homes,
+    loads::LoadQueue,
+    moves::MoveState,
+    objects::ObjectWork,
+    page_moves::PageMoves,
+    page_queue::PageQueue,
+    read_leases::Horizon,
+    reclaim::ReclaimState,
+    slab_leases::SlabLeases,
+    tier::TierWork,
+    tree::TreeCache,
 };
 use crate::{
     calls::refusals,
@@ -44,6 +55,7 @@ pub(crate) struct HostedShard {
     pub(crate) id: ShardId,
     /// The local replica, through which the leader reads the state and proposes commands.
     pub(crate) hosted: Arc<Hosted<Shard>>,
+    pub(crate) admission: Admitter,
     horizon: Horizon,
     pub(crate) leases: SlabLeases,
     pub(crate) trees: TreeCache,
@@ -60,13 +72,14 @@ pub(crate) struct HostedShard {
     /// Queues the durable grants that wait for memory, so that a freed slab does not make all of them plan again.
     slab_queue: Mutex<()>,
     /// Shared by all shards of this node.
-    namespaces: Arc<Namespaces>,
+    pub(crate) namespaces: Arc<Namespaces>,
 }
 
 impl HostedShard {
     pub(crate) fn new(id: ShardId, hosted: Arc<Hosted<Shard>>, namespaces: Arc<Namespaces>) -> Self {
         Self {
             id,
+            admission: Admitter::new(Arc::clone(&hosted)),
             hosted,
             horizon: Horizon::default(),
             leases: SlabLeases::default(),
@@ -102,14 +115,9 @@ impl HostedShard {
         self.slab_queue.lock().await
     }
 
-    /// The counts of each namespace on this node, with the `used` bytes added up by name. Also updates their gauges.
-    pub(crate) fn measure_namespaces(&self, used: impl IntoIterator<Item = (String, u64)>) -> Vec<v1::NamespaceUse> {
-        self.namespaces.measure(used)
-    }
-
     /// The meters of a namespace that exists.
     pub(crate) fn meters(&self, namespace: NamespaceId) -> Option<Arc<Meters>> {
-        self.hosted.read(|state| state.namespace(namespace).map(|known| self.namespaces.of(&known.name)))
+        self.hosted.read(|state| state.namespace(namespace).map(|known| self.namespaces.of(known.id)))
     }
 
     /// Counts the keys and the hits of a reply about a cache namespace.
@@ -163,12 +171,15 @@ impl HostedShard {
         Err(refusals::not_ready(why, Duration::from_secs(1)))
     }
 
-    /// Proposes a command of state version 8 and waits until it is applied.
+    /// Admits and proposes a command of state version 8, and waits until it is applied.
     pub(crate) async fn propose_object(
         &self,
         command: ObjectCommand,
         deadline: Instant,
     ) -> Result<AppliedCommand<ObjectResult>, Refusal> {
+        if let Some((namespace, growth)) = Growth::of_object(&command) {
+            self.admission.admit(namespace, growth, deadline).await?;
+        }
         let AppliedCommand { at, outcome } = self.hosted.propose(command.into(), deadline).await?;
         let outcome = outcome.into_object().ok_or_else(|| refusals::unexpected_outcome(&"that of a value command"))?;
         Ok(AppliedCommand { at, outcome })

@@ -6,16 +6,19 @@
 //! | --- | --- |
 //! | `hosted_shard` | the replica and all the parts below |
 //! | `read_leases`, `slab_leases`, `recent` | granting leases, and recording them by slab and by value |
+//! | `admission` | which requests the metadata budget and the disks have room for |
 //! | `suspend` | whether a read may rely on the leader lease |
 //! | `tree` | the Merkle trees from which descriptors get their paths |
 //! | `homes` | the history from which home sets are derived |
 //! | `allowance`, `page_queue` | the pages that writers may have in flight, and the writers that wait |
 //! | `eviction`, `reclaim`, `moves` | the input to eviction, to the return of extents and to compaction |
+//! | `pin_limit` | the namespaces that lack room, for whose sake new pins are limited |
 //! | `loads`, `disk_loads` | the values that callers want in memory, from journals and from the disk tier |
 //! | `pending_loads` | the table through which the callers of a key share one load |
 //! | `tier`, `disk_moves` | the other input to the tasks of the disk tier |
 //! | `drains`, `page_moves`, `objects` | the progress of drains, of moves between journals and of uploads |
 
+pub(crate) mod admission;
 pub(crate) mod allowance;
 pub(crate) mod disk_loads;
 pub(crate) mod disk_moves;
@@ -29,6 +32,7 @@ pub(crate) mod objects;
 mod page_moves;
 pub(crate) mod page_queue;
 mod pending_loads;
+mod pin_limit;
 pub(crate) mod read_leases;
 pub(crate) mod recent;
 pub(crate) mod reclaim;

@@ -13,11 +13,13 @@ pub enum StateVersion {
     V10,
     /// The version of release 0.3.0.
     V11,
+    /// The version of release 0.4.0.
+    V12,
 }
 
 impl StateVersion {
     /// The version of a new cluster.
-    pub const NEWEST: Self = Self::V11;
+    pub const NEWEST: Self = Self::V12;
 
     /// The number by which messages name this version.
     #[must_use]
@@ -26,6 +28,7 @@ impl StateVersion {
             Self::V9 => 9,
             Self::V10 => 10,
             Self::V11 => 11,
+            Self::V12 => 12,
         }
     }
 }
@@ -81,6 +84,12 @@ pub enum Feature {
     DiskMoves,
     /// A shard marks the slabs whose copies a disk has overwritten, so that writing them again spends credit.
     RewriteCredit,
+    /// Leaders enforce the metadata budget, and shards charge pins and request outcomes to their namespaces.
+    MetadataBudget,
+    /// A slab without copies keeps only receipts of its commits.
+    Receipts,
+    /// A namespace whose pins hold most of the memory does not use up the limit of the others.
+    PinShares,
 }
 
 impl Feature {
@@ -110,6 +119,7 @@ impl Feature {
             | Self::AnyObjectKey
             | Self::ReplacedUploads => StateVersion::V10,
             Self::Keeps | Self::DiskMoves | Self::RewriteCredit => StateVersion::V11,
+            Self::MetadataBudget | Self::Receipts | Self::PinShares => StateVersion::V12,
         }
     }
 }

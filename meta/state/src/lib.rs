@@ -36,6 +36,6 @@ pub use invariant::{Invariant, Violation};
 pub use requests::{RequestId, RequestRefusal};
 pub use shard::Shard;
 pub use snapshot::{
-    SNAPSHOT_BASE, SNAPSHOT_COLD, SNAPSHOT_DIGESTS, SNAPSHOT_DURABLE, SNAPSHOT_KEEPS, SNAPSHOT_OBJECTS, SNAPSHOT_SINCE,
-    SNAPSHOT_VERSION, SnapshotError, StateHash, hash_written,
+    SNAPSHOT_BASE, SNAPSHOT_BUDGET, SNAPSHOT_COLD, SNAPSHOT_DIGESTS, SNAPSHOT_DURABLE, SNAPSHOT_KEEPS,
+    SNAPSHOT_OBJECTS, SNAPSHOT_SINCE, SNAPSHOT_VERSION, SnapshotError, StateHash, hash_written,
 };

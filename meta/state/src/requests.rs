@@ -6,8 +6,8 @@
 
 use crate::ordered::Map;
 use quarry_wire::units::LogTime;
-use serde::{Deserialize, Serialize};
-use std::{fmt, sync::Arc, time::Duration};
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de::DeserializeOwned};
+use std::{fmt, marker::PhantomData, sync::Arc, time::Duration};
 
 /// Identifies a request by an applied stamp of the target group and 64 random bits chosen by the client.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
@@ -53,25 +53,22 @@ pub enum RequestRefusal {
 
 /// Outcomes by request.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(bound = "O: Clone + Serialize + DeserializeOwned")]
 pub(crate) struct Requests<O> {
-    outcomes: Map<RequestId, Arc<O>>,
+    outcomes: Map<RequestId, Packed<O>>,
 }
 
 impl<O> Default for Requests<O> {
     fn default() -> Self {
-        Self::new()
+        Self { outcomes: Map::new() }
     }
 }
 
-impl<O> Requests<O> {
-    pub(crate) fn new() -> Self {
-        Self { outcomes: Map::new() }
-    }
-
+impl<O: Clone + Serialize + DeserializeOwned> Requests<O> {
     /// The outcome recorded for `id`; `None` if it may be executed now.
-    pub(crate) fn lookup(&self, now: LogTime, kept: Duration, id: RequestId) -> Result<Option<&O>, RequestRefusal> {
+    pub(crate) fn lookup(&self, now: LogTime, kept: Duration, id: RequestId) -> Result<Option<O>, RequestRefusal> {
         if let Some(outcome) = self.outcomes.get(&id) {
-            return Ok(Some(outcome));
+            return Ok(Some(outcome.unpack()));
         }
         if id.at > now {
             return Err(RequestRefusal::Ahead { at: now, found: id.at });
@@ -83,8 +80,12 @@ impl<O> Requests<O> {
         Ok(None)
     }
 
-    pub(crate) fn record(&mut self, id: RequestId, outcome: O) {
-        self.outcomes.insert(id, Arc::new(outcome));
+    /// Returns the length of the kept encoding.
+    pub(crate) fn record(&mut self, id: RequestId, outcome: &O) -> usize {
+        let packed = Packed::new(outcome);
+        let length = packed.bytes.len();
+        self.outcomes.insert(id, packed);
+        length
     }
 
     /// Drops the outcomes that are stale at `now`.
@@ -99,7 +100,37 @@ impl<O> Requests<O> {
         self.outcomes.first_key_value().map(|(id, _)| id.at.after(kept))
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (&RequestId, &O)> {
-        self.outcomes.iter().map(|(id, outcome)| (id, &**outcome))
+    pub(crate) fn ids(&self) -> impl Iterator<Item = &RequestId> {
+        self.outcomes.keys()
+    }
+}
+
+/// An outcome in its encoding, which is several times smaller. Only a retry needs it again. Serializes like the outcome.
+#[derive(Clone, PartialEq, Eq, Debug)]
+struct Packed<O> {
+    bytes: Arc<[u8]>,
+    outcome: PhantomData<O>,
+}
+
+impl<O: Serialize + DeserializeOwned> Packed<O> {
+    fn new(outcome: &O) -> Self {
+        let bytes = postcard::to_allocvec(outcome).expect("postcard can serialize every outcome");
+        Self { bytes: bytes.into(), outcome: PhantomData }
+    }
+
+    fn unpack(&self) -> O {
+        postcard::from_bytes(&self.bytes).expect("this process has encoded the outcome")
+    }
+}
+
+impl<O: Serialize + DeserializeOwned> Serialize for Packed<O> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.unpack().serialize(serializer)
+    }
+}
+
+impl<'de, O: Serialize + DeserializeOwned> Deserialize<'de> for Packed<O> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        O::deserialize(deserializer).map(|outcome| Self::new(&outcome))
     }
 }

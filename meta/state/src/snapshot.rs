@@ -4,7 +4,7 @@
 //! snapshot = magic "QRYS" (4) ‖ storage version (2, LE) ‖ machine: 0 directory, 1 shard (1) ‖ postcard(state)
 //! ```
 //! Versions 7 and 8 each append their fields to the layout of the version before. Version 9 appends the fields of both,
-//! which may be unused, and its own. Versions 10 and 11 each append their fields to the layout before.
+//! which may be unused, and its own. Versions 10 to 12 each append their fields to the layout before.
 //!
 //! All maps are ordered, so equal states have equal bytes and replicas can compare their SHA-256. Indexes are not
 //! stored: decoding rebuilds them and validates the state.
@@ -20,7 +20,9 @@ use std::io::{self, BufRead as _, BufReader, BufWriter, Read as _, Write as _};
 const MAGIC: [u8; 4] = *b"QRYS";
 /// The newest storage version of snapshots and commands that this build reads. Meta nodes exchange it before they
 /// replicate. `docs/internals/formats.md` describes how to add a version.
-pub const SNAPSHOT_VERSION: u16 = SNAPSHOT_KEEPS;
+pub const SNAPSHOT_VERSION: u16 = SNAPSHOT_BUDGET;
+/// The version of a state whose metadata has a budget.
+pub const SNAPSHOT_BUDGET: u16 = 12;
 /// The version of a state in which a due marker keeps objects beyond their holds.
 pub const SNAPSHOT_KEEPS: u16 = 11;
 /// The version of a state that keeps the digests of objects, and names parts by their attempts.
@@ -67,6 +69,8 @@ pub(crate) trait Stored: Serialize + DeserializeOwned {
     type Version10: DeserializeOwned;
     /// The fields that version 11 appends to the layout of version 10.
     type Version11: Serialize + DeserializeOwned;
+    /// The fields that version 12 appends to the layout of version 11.
+    type Version12: Serialize + DeserializeOwned;
 
     /// The appended fields that the state's version has. A state with the second has the first.
     fn extensions(&self) -> (Option<&Self::Durable>, Option<&Self::Objects>);
@@ -87,6 +91,11 @@ pub(crate) trait Stored: Serialize + DeserializeOwned {
     fn extension_11(&self) -> Option<Self::Version11>;
 
     fn extended_11(self, fields: Self::Version11) -> Self;
+
+    /// The fields of version 12, if the state has that version. It then has version 11 too.
+    fn extension_12(&self) -> Option<Self::Version12>;
+
+    fn extended_12(self, fields: Self::Version12) -> Self;
 }
 
 /// Why a snapshot cannot be loaded.
@@ -138,7 +147,9 @@ pub(crate) fn encode_to<T: Stored>(machine: Machine, state: &T, out: impl io::Wr
     let cold = state.cold_extension();
     let fields_10 = state.extension_10();
     let fields_11 = state.extension_11();
+    let fields_12 = state.extension_12();
     let version = match (&cold, state.extensions()) {
+        (Some(_), _) if fields_12.is_some() => SNAPSHOT_BUDGET,
         (Some(_), _) if fields_11.is_some() => SNAPSHOT_KEEPS,
         (Some(_), _) if fields_10.is_some() => SNAPSHOT_DIGESTS,
         (Some(_), _) => SNAPSHOT_COLD,
@@ -163,6 +174,11 @@ pub(crate) fn encode_to<T: Stored>(machine: Machine, state: &T, out: impl io::Wr
     }
     if written.is_ok()
         && let Some(fields) = fields_11
+    {
+        written = postcard::serialize_with_flavor(&fields, &mut sink);
+    }
+    if written.is_ok()
+        && let Some(fields) = fields_12
     {
         written = postcard::serialize_with_flavor(&fields, &mut sink);
     }
@@ -210,8 +226,11 @@ pub(crate) fn decode_from<T: Stored>(machine: Machine, input: impl io::Read) -> 
         SNAPSHOT_COLD => Deserialize::deserialize(&mut decoder).map(|(state, cold)| T::cold_extended(state, cold)),
         SNAPSHOT_DIGESTS => Deserialize::deserialize(&mut decoder)
             .map(|(state, cold, fields)| T::cold_extended(state, cold).extended_10(fields)),
-        _ => Deserialize::deserialize(&mut decoder).map(|(state, cold, fields_10, fields_11)| {
+        SNAPSHOT_KEEPS => Deserialize::deserialize(&mut decoder).map(|(state, cold, fields_10, fields_11)| {
             T::cold_extended(state, cold).extended_10(fields_10).extended_11(fields_11)
+        }),
+        _ => Deserialize::deserialize(&mut decoder).map(|(state, cold, fields_10, fields_11, fields_12)| {
+            T::cold_extended(state, cold).extended_10(fields_10).extended_11(fields_11).extended_12(fields_12)
         }),
     };
     if let Some(error) = source.failed {

@@ -28,7 +28,7 @@ async fn fill_slab(cluster: &Cluster, node: &DataNode, writer: &Writer, name: &s
 }
 
 /// Whether each key exists. The check does not count as use.
-async fn present(cluster: &Cluster, writer: &Writer, keys: &[String]) -> Vec<bool> {
+pub(crate) async fn present(cluster: &Cluster, writer: &Writer, keys: &[String]) -> Vec<bool> {
     let keys: Vec<Bytes> = keys.iter().map(|key| Bytes::copy_from_slice(key.as_bytes())).collect();
     let count = keys.len();
     let request = v1::ExistsRequest { shard: 1, namespace: writer.namespace.0, keys, seen: None };
@@ -37,7 +37,7 @@ async fn present(cluster: &Cluster, writer: &Writer, keys: &[String]) -> Vec<boo
 }
 
 /// Polls until none of these keys has a value.
-async fn wait_for_eviction(cluster: &Cluster, writer: &Writer, keys: &[String]) {
+pub(crate) async fn wait_for_eviction(cluster: &Cluster, writer: &Writer, keys: &[String]) {
     until("values to be evicted", async || {
         present(cluster, writer, keys).await.into_iter().all(|exists| !exists).then_some(())
     })
@@ -221,7 +221,7 @@ async fn leases_are_short_only_while_a_writer_waits_for_leased_memory() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_updated_cluster_enters_version_11_by_a_command_that_needs_every_meta_node() {
+async fn an_updated_cluster_enters_version_12_by_a_command_that_needs_every_meta_node() {
     let mut cluster = Cluster::with(2, as_updated).await;
     let finish = async |node: &Node| node.admin().finish_upgrade(v1::FinishUpgradeRequest {}).await;
     let has_version = async |cluster: &Cluster, folder: u8, is_unfinished: bool| {
@@ -238,14 +238,14 @@ async fn an_updated_cluster_enters_version_11_by_a_command_that_needs_every_meta
     until("the refusal", async || {
         let leader = cluster.leader(0).await;
         let refusal = finish(cluster.running().find(|node| node.id == leader)?).await.unwrap_err();
-        refusal.message().contains("version 11 on every meta node: start or remove node-3").then_some(())
+        refusal.message().contains("version 12 on every meta node: start or remove node-3").then_some(())
     })
     .await;
     cluster.restart(NodeId(3)).await;
     until("version 6", async || has_version(&cluster, 1, true).await).await;
     for _ in 0..2 {
-        assert_eq!(cluster.call_leader(finish).await.unwrap().state_version, 11);
+        assert_eq!(cluster.call_leader(finish).await.unwrap().state_version, 12);
     }
-    until("version 11", async || has_version(&cluster, 6, false).await).await;
+    until("version 12", async || has_version(&cluster, 7, false).await).await;
     cluster.assert_equal_hashes(2).await;
 }

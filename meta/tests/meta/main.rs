@@ -2,6 +2,7 @@
 //! nodes are fakes with real keys.
 #![expect(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
+mod budget;
 mod cluster;
 mod durable;
 mod encryption;

@@ -8,6 +8,8 @@ use crate::{
     http::{AdminPort, META, Probe},
     local::{die_with_parent, origin_folder_of},
     logs,
+    meta_memory::MetaMemory,
+    panics,
     service_manager::ServiceManager,
 };
 use quarry_client::Cluster;
@@ -61,6 +63,7 @@ pub async fn meta(args: &DaemonArgs, log_format: Option<LogFormat>) -> Result<()
     config.advertise = file.node.advertise;
     config.limits = file.limits;
     config.master_keys = encryption.source();
+    config.metadata_budget = file.metadata.budget_here();
     config.shards = file.raft.shards;
     config.timing = Timing {
         heartbeat: ms(file.raft.heartbeat_ms),
@@ -69,6 +72,7 @@ pub async fn meta(args: &DaemonArgs, log_format: Option<LogFormat>) -> Result<()
     };
     config.snapshot_after_entries = file.raft.snapshot_after_entries;
     config.entries_kept = file.raft.entries_kept;
+    config.memory = Arc::new(MetaMemory);
     if !file.raft.balance {
         config.balance_every = None;
     }
@@ -90,10 +94,16 @@ pub async fn meta(args: &DaemonArgs, log_format: Option<LogFormat>) -> Result<()
     admin.running(Probe::Meta(meta.probe(), trust));
     service_manager.follow(admin.health());
     info!(cluster = %cluster.uuid, address = %meta.address(), admin = %admin.address(), "the meta node serves");
-    tokio::select! {
-        () = shutdown.wait() => {}
-        // A failed node neither leads nor acknowledges anything, so it needs no graceful shutdown.
-        fault = meta.fault() => return Err(folder_failure(fault_message(&fault, &data_dir), &data_dir)),
+    let fault = tokio::select! {
+        // A group's own fault says more than the panic that may follow from it.
+        biased;
+        fault = meta.fault() => Some(fault),
+        why = panics::in_background() => Some(Fault::new(FaultCause::Panic, why)),
+        () = shutdown.wait() => None,
+    };
+    if let Some(fault) = fault {
+        // A graceful shutdown would depend on the parts that have failed.
+        return Err(folder_failure(fault_message(&fault, &data_dir), &data_dir));
     }
     service_manager.stopping();
     info!("the meta node drains");
@@ -124,7 +134,7 @@ fn fault_message(fault: &Fault, data_dir: &Path) -> String {
     format!("the meta node failed and must not go on: {fault} (folder {}); {remedy}", data_dir.display())
 }
 
-/// Runs a data node until a shutdown signal, or until the cluster *forgets* it, which retires its number.
+/// Runs a data node until a shutdown signal or a panic, or until the cluster *forgets* it, which retires its number.
 pub async fn datanode(args: &DaemonArgs, log_format: Option<LogFormat>) -> Result<(), Failure> {
     let mut shutdown = ShutdownSignals::of_daemon()?;
     die_with_parent().map_err(Failure::error)?;
@@ -212,6 +222,7 @@ pub async fn datanode(args: &DaemonArgs, log_format: Option<LogFormat>) -> Resul
     let forgotten = tokio::select! {
         () = shutdown.wait() => None,
         why = data_node.forgotten() => Some(why),
+        failure = panics::failure_of("data node") => return Err(failure),
     };
     service_manager.stopping();
     let Some(why) = forgotten else {

@@ -11,8 +11,9 @@ use quarry_crashsafe as crashsafe;
 use quarry_daemon::{
     config::{
         AdminSection, CONFIG_VERSION, CacheSection, DataMembershipSection, DataNodeFile, EncryptionSection,
-        FabricSection, JournalSection, MemorySection, MetaFile, MetaMembershipSection, NODE_CREDENTIALS, NodeSection,
-        ObjectsSection, OriginSection, Overrides, ReadsSection, RepairSection, TlsMode, TlsSection, load,
+        FabricSection, JournalSection, MemorySection, MetaFile, MetaMembershipSection, MetadataSection,
+        NODE_CREDENTIALS, NodeSection, ObjectsSection, OriginSection, Overrides, ReadsSection, RepairSection, TlsMode,
+        TlsSection, load,
     },
     local::{LAYOUT_FILE, ORIGIN_FOLDER},
 };
@@ -327,6 +328,7 @@ impl Layout {
                 admin: AdminSection::default(),
                 repair: RepairSection::default(),
                 objects: ObjectsSection::default(),
+                metadata: MetadataSection::default(),
                 reads: ReadsSection::default(),
                 encryption: EncryptionSection::default(),
             }),

@@ -110,6 +110,7 @@ impl TierJobs {
         keys: &mut Vec<Key>,
     ) -> Result<(), Refusal> {
         let shard = self.context.shard();
+        shard.admission.admit_load(namespace)?;
         let mut failing = self.context.unusable_nodes();
         failing.extend(loads.nodes.paused(Instant::now()));
         // A value that is no longer only on disk, or whose node is failing, gets no load. Its callers stop waiting.

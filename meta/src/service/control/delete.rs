@@ -6,6 +6,7 @@ use crate::{
     groups::Groups,
     replica::grants::request_refused,
     service::validate::{check_values, key_of_shard, request_id},
+    shard::admission::Growth,
 };
 use futures::future::join_all;
 use quarry_meta_state::shard::{DeleteKey, DeleteRefusal, ShardCommand, ShardOutcome};
@@ -35,6 +36,7 @@ pub(super) async fn delete(
         return Err(refusals::too_large("items", KEYS_PER_CALL_MAX, request.items.len()));
     }
     groups.directory.read(|directory| check_values(directory, namespace))?;
+    shard.admission.admit(namespace, Growth::Outcome { keys: request.items.len() }, deadline).await?;
     let mut parts: Vec<Vec<DeleteKey>> = Vec::new();
     let mut bytes = 0;
     for item in request.items {

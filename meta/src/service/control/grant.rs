@@ -140,12 +140,18 @@ impl Allocator {
         shard.check_history(NamespaceId(request.namespace))?;
         self.groups.directory.read(|directory| check_not_deleted(directory, NamespaceId(request.namespace)))?;
         shard.catch_up(request.seen, deadline).await?;
+        let namespace = NamespaceId(request.namespace);
+        let admitted = shard
+            .admission
+            .admit_grant(namespace, SlotSize(request.slot_size), SlotCount(request.slots), deadline)
+            .await?;
+        request.slots = admitted.slots.0;
         self.keep_holders_apart(&shard.hosted, &mut request, terms);
         let ttl = if request.ttl_ms == 0 { GRANT_TTL_MAX } else { Duration::from_millis(request.ttl_ms.into()) };
         let grant_request = GrantRequest {
             request: request_id(request.request, 0)?,
             writer: convert::writer_id(&request.writer)?,
-            namespace: NamespaceId(request.namespace),
+            namespace,
             slot_size: SlotSize(request.slot_size),
             slots: SlotCount(request.slots),
             ttl,
@@ -194,8 +200,10 @@ impl Allocator {
         let shortage = Shortage { namespace: grant_request.namespace, slot_size: grant_request.slot_size };
         match &granted {
             Err(error) if error.is_reclaimable_quota() => shard.eviction.report_quota_shortage(shortage),
-            // Eviction cannot help.
-            Err(GrantError::Memory(no_space)) if no_space.terminal => {}
+            // Eviction cannot help, but the end of pins can.
+            Err(GrantError::Memory(no_space)) if no_space.terminal => {
+                shard.eviction.pin_limit.record_shortage(shortage.namespace);
+            }
             // With too few nodes, the remaining ones may also be full.
             Err(GrantError::Memory(_) | GrantError::TooFewNodes(_)) => shard.eviction.report_memory_shortage(shortage),
             _ => {}

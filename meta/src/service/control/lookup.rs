@@ -36,7 +36,7 @@ use crate::{
 use futures::future::{join_all, try_join_all};
 use quarry_meta_state::{
     Feature, Shard,
-    shard::{KeepPins, PinRuns, PinnedRuns, Resolved, ShardCommand, ShardOutcome, SlotRef, SlotRun},
+    shard::{KeepPins, PinRuns, PinnedRuns, Resolved, ShardCommand, ShardOutcome, SlotRef, SlotRun, metadata::Part},
 };
 use quarry_proto::{confirmation::Confirmation, convert, refusal::Refusal, v1};
 use quarry_raft::Term;
@@ -275,6 +275,10 @@ impl Lookup<'_> {
     async fn pin(&self, mut hits: Vec<Hit>, duration: Duration, mut release: Vec<PinId>) -> Result<Pinned, Refusal> {
         let hosted = &self.shard.hosted;
         let mut pinned = Pinned::default();
+        if self.shard.admission.check_room(self.namespace, Part::Pins).is_err() {
+            pinned.refused_from = hits.first().map(|hit| hit.key_index);
+            return Ok(pinned);
+        }
         for _ in 0..=REPLANS_MAX {
             let runs = SlotRun::join(hits.iter().map(|hit| hit.slot));
             let Some(first) = hits.first() else { break };

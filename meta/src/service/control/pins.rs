@@ -17,7 +17,7 @@ use crate::{
         messages::millis_u32,
         validate::{check_readable, key_of_shard, pin_duration, request_id},
     },
-    shard::{HostedShard, loads::Demand, tier::Repeats},
+    shard::{HostedShard, admission::Growth, loads::Demand, tier::Repeats},
 };
 use quarry_meta_state::{
     Shard,
@@ -67,6 +67,9 @@ pub(crate) async fn pin(groups: &Groups, request: v1::PinRequest, deadline: Inst
     let duration = pin_duration("duration_ms", request.duration_ms)?;
     let command =
         PinRequest { request: request_id(request.request, 0)?, owner, namespace, keys: keys.clone(), duration };
+    if !shard.hosted.read(|state| state.has_outcome(command.request)) {
+        shard.admission.admit(namespace, Growth::Pin { keys: keys.len() }, deadline).await?;
+    }
     if shard.hosted.read(|state| state.is_durable(namespace)) {
         load(shard, namespace, &keys, deadline).await?;
     }
@@ -74,7 +77,10 @@ pub(crate) async fn pin(groups: &Groups, request: v1::PinRequest, deadline: Inst
     shard.load_from_disk(namespace, &keys, |_| true, disk_timeout, Repeats::default()).await;
     let done = match confirm_miss(&shard.hosted, &command, deadline).await? {
         Some(missed) => missed,
-        None => shard.hosted.propose(ShardCommand::Pin(command), deadline).await?,
+        None => {
+            let _admitted = shard.hosted.read(|state| shard.eviction.pin_limit.admit(state, &command))?;
+            shard.hosted.propose(ShardCommand::Pin(command), deadline).await?
+        }
     };
     let pinned = match done.outcome {
         ShardOutcome::Pin(Ok(pinned)) => pinned,
@@ -199,6 +205,9 @@ pub(crate) async fn renew(
     let owner = convert::writer_id(&request.owner)?;
     let pin: PinId = required("pin", request.pin)?.into();
     let duration = Duration::from_millis(request.duration_ms.into());
+    if let Some(namespace) = shard.hosted.read(|state| state.namespace_of_pin(pin)) {
+        shard.admission.admit(namespace, Growth::Outcome { keys: 0 }, deadline).await?;
+    }
     let command = ShardCommand::Renew { request: request_id(request.request, 0)?, owner, pin, duration };
     let done = shard.hosted.propose(command, deadline).await?;
     match done.outcome {

@@ -9,6 +9,7 @@ use super::{
     re_sign,
 };
 use crate::{
+    budget,
     calls::{
         gate::Gate,
         refusals::{not_bootstrapped, unexpected_outcome},
@@ -28,6 +29,7 @@ use quarry_proto::{
     services::Registry,
     v1,
 };
+use quarry_raft::Host;
 use quarry_trust::Caller;
 use quarry_wire::{
     certificate::{Certificate, Role},
@@ -43,6 +45,7 @@ use tonic::{Request, Response, Status};
 pub(crate) struct RegistryService {
     gate: Arc<Gate>,
     config: Arc<MetaConfig>,
+    host: Host,
     groups: Arc<Groups>,
     liveness: Arc<NodeLiveness>,
     registrations: Registrations,
@@ -52,10 +55,11 @@ impl RegistryService {
     pub(crate) fn new(
         gate: Arc<Gate>,
         config: Arc<MetaConfig>,
+        host: Host,
         groups: Arc<Groups>,
         liveness: Arc<NodeLiveness>,
     ) -> Self {
-        Self { gate, config, groups, liveness, registrations: Registrations::default() }
+        Self { gate, config, host, groups, liveness, registrations: Registrations::default() }
     }
 
     async fn register(
@@ -194,7 +198,8 @@ impl Registry for RegistryService {
     async fn silences(&self, _: Request<v1::SilencesRequest>) -> Result<Response<v1::SilencesReply>, Status> {
         let report = async {
             let report = self.groups.directory.read(|state| self.liveness.report(state, Instant::now()));
-            Ok(v1::SilencesReply { wall_ms: self.config.wall.now_ms(), ..report })
+            let capacity = Some(budget::own_capacity(&self.config, &self.host));
+            Ok(v1::SilencesReply { wall_ms: self.config.wall.now_ms(), capacity, ..report })
         };
         self.gate.call(report).await
     }

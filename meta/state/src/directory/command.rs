@@ -145,6 +145,8 @@ pub enum DirectoryCommand {
     EnableVersion10,
     /// The same for state version 11, which includes version 10.
     EnableVersion11,
+    /// The same for state version 12, which includes version 11.
+    EnableVersion12,
 }
 
 /// The result of a [`DirectoryCommand`].
@@ -173,7 +175,7 @@ pub enum DirectoryOutcome {
     Tick,
     /// Result of `BeginChange` and `EndChange`: the number of the change.
     Member(Result<Ordinal, MemberRefusal>),
-    /// Result of `EnableCold`, `EnableVersion10` and `EnableVersion11`.
+    /// Result of `EnableCold` and of each `EnableVersion`.
     Enabled,
     /// Result of `IdentifyFolder`.
     Identified,

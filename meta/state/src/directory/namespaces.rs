@@ -132,10 +132,10 @@ impl Directory {
         command: impl FnOnce(&mut Self) -> Result<NamespaceId, NamespaceRefusal>,
     ) -> Result<NamespaceId, NamespaceRefusal> {
         if let Some(outcome) = self.requests.lookup(self.now, self.outcome_kept, request)? {
-            return outcome.clone();
+            return outcome;
         }
         let outcome = command(self);
-        self.requests.record(request, outcome.clone());
+        self.requests.record(request, &outcome);
         outcome
     }
 

@@ -76,6 +76,9 @@ pub struct Directory {
     /// The same for version 11.
     #[serde(skip)]
     pub(super) has_version_11: bool,
+    /// The same for version 12.
+    #[serde(skip)]
+    pub(super) has_version_12: bool,
     /// Empty before state version 9. Snapshots store this field separately.
     #[serde(skip)]
     pub(super) origins: OriginRecords,
@@ -108,7 +111,7 @@ impl Directory {
             namespace_last: NamespaceId(0),
             regions: BTreeMap::new(),
             extents: Map::new(),
-            requests: Requests::new(),
+            requests: Requests::default(),
             names: BTreeMap::new(),
             index: FeedIndex::default(),
             memory: MemoryIndex::default(),
@@ -117,6 +120,7 @@ impl Directory {
             has_version_9: false,
             has_version_10: false,
             has_version_11: false,
+            has_version_12: false,
             origins: OriginRecords::default(),
             removals: Removals::default(),
         }
@@ -159,9 +163,14 @@ impl Directory {
             DirectoryCommand::CreateObjectNamespace { request, name, policy, objects } => {
                 DirectoryOutcome::Namespace(self.create_object_namespace(request, &name, policy, objects))
             }
-            DirectoryCommand::EnableCold | DirectoryCommand::EnableVersion10 | DirectoryCommand::EnableVersion11 => {
+            DirectoryCommand::EnableCold
+            | DirectoryCommand::EnableVersion10
+            | DirectoryCommand::EnableVersion11
+            | DirectoryCommand::EnableVersion12 => {
                 self.has_version_10 |= !matches!(command, DirectoryCommand::EnableCold);
-                self.has_version_11 |= matches!(command, DirectoryCommand::EnableVersion11);
+                self.has_version_11 |=
+                    matches!(command, DirectoryCommand::EnableVersion11 | DirectoryCommand::EnableVersion12);
+                self.has_version_12 |= matches!(command, DirectoryCommand::EnableVersion12);
                 self.origins.exempt_up_to.get_or_insert(self.namespace_last);
                 self.has_version_9 = true;
                 DirectoryOutcome::Enabled
@@ -181,6 +190,7 @@ impl Directory {
             StateVersion::V9 => self.has_version_9,
             StateVersion::V10 => self.has_version_10,
             StateVersion::V11 => self.has_version_11,
+            StateVersion::V12 => self.has_version_12,
         }
     }
 

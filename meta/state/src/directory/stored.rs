@@ -70,6 +70,7 @@ impl snapshot::Stored for Directory {
     type Cold = (Option<Self::Objects>, OriginRecords, Removals);
     type Version10 = ();
     type Version11 = ();
+    type Version12 = ();
 
     fn extensions(&self) -> (Option<&()>, Option<&Self::Objects>) {
         let durable = if self.is_objects_enabled() { Some(&()) } else { None };
@@ -102,5 +103,13 @@ impl snapshot::Stored for Directory {
 
     fn extended_11(self, (): ()) -> Self {
         Self { has_version_11: true, ..self }
+    }
+
+    fn extension_12(&self) -> Option<()> {
+        self.has_version_12.then_some(())
+    }
+
+    fn extended_12(self, (): ()) -> Self {
+        Self { has_version_12: true, ..self }
     }
 }

@@ -3,7 +3,7 @@
 //! Decoding a snapshot checks its state. A `step` check compares the states before and after a log entry.
 
 use super::{
-    CommitEntry, Committed, Mode, Resolved, Shard, ValueKey, ValueRef,
+    Committed, Resolved, Shard, ValueKey, ValueRef,
     memory::{occupancy::Occupancy, unused::Unused},
     writes::{
         commits::attestation,
@@ -43,6 +43,7 @@ impl Shard {
         self.check_cold()?;
         self.check_purges()?;
         self.check_tier()?;
+        self.check_metadata()?;
         self.check_feed()
     }
 
@@ -105,10 +106,11 @@ impl Shard {
     fn check_slabs(&self) -> Result<(), Violation> {
         for (id, slab) in &self.slabs {
             let grant = &slab.grant;
+            let row_length = if slab.receipts.is_some() { 0 } else { grant.slots.0 as usize };
             let is_well_formed = grant.id.sequence == *id
                 && grant.id.shard == self.id
                 && slab.slots.len() == grant.holders.len()
-                && slab.slots.iter().all(|slots| slots.len() == grant.slots.0 as usize)
+                && slab.slots.iter().all(|slots| slots.len() == row_length)
                 && slab.fill <= grant.slots
                 && id.number <= self.sequence_last;
             Violation::unless(is_well_formed, Invariant::FreshSpace, || {
@@ -116,7 +118,7 @@ impl Shard {
             })?;
             let granted = slab.slots.iter().flatten().any(|slot| *slot == Slot::Granted);
             let is_phase_valid = match slab.phase {
-                Phase::Open | Phase::Sealed => slab.expires_at > self.now,
+                Phase::Open | Phase::Sealed => slab.expires_at > self.now && slab.receipts.is_none(),
                 Phase::Closed { .. } | Phase::Expired { .. } => !granted,
                 Phase::Forgotten => !granted && slab.has_copies(),
             };
@@ -181,18 +183,10 @@ impl Shard {
                 for (slot, state) in (0..).map(SlotIndex).zip(slots) {
                     let (Slot::Committed { batch, leaf } | Slot::Pinned { batch, leaf }) = *state else { continue };
                     *live.entry(batch).or_insert(0) += 1;
-                    let expected = slab.records.get(&slot).and_then(|record| {
-                        let entry = CommitEntry {
-                            slot,
-                            key: record.key.clone(),
-                            version: record.version,
-                            kind: record.kind,
-                            payload_bytes: record.payload_bytes,
-                            payload_crc: record.payload_crc,
-                            mode: Mode::Replace,
-                        };
-                        Some(attestation(&slab.grant, holder, &entry)?.leaf())
-                    });
+                    let expected = slab
+                        .records
+                        .get(&slot)
+                        .and_then(|record| Some(attestation(&slab.grant, holder, &record.entry())?.leaf()));
                     let held = self.batches.get(&batch);
                     let found = held.and_then(|held| held.leaves.get(leaf as usize)).copied();
                     let signer = held.map(|held| held.node);
@@ -228,7 +222,7 @@ impl Shard {
         Violation::unless(self.horizon <= ahead, Invariant::LeasesHold, || {
             format!("the horizon {} is too far ahead of {}", self.horizon, self.now)
         })?;
-        let remembered = self.requests.iter().all(|(id, _)| id.at <= self.now);
+        let remembered = self.requests.ids().all(|id| id.at <= self.now);
         Violation::unless(remembered, Invariant::IdempotentCommits, || {
             "a request from the future is recorded".to_owned()
         })
@@ -236,7 +230,7 @@ impl Shard {
 
     /// *Leases hold* and *Nothing leaks*: every pin expires, and only pins retain superseded values.
     fn check_pins(&self) -> Result<(), Violation> {
-        let same = self.pins == self.pins.recounted(|slab| self.occupied_bytes(slab));
+        let same = self.pins == self.pins.recounted(|slab| self.occupied(slab));
         Violation::unless(same, Invariant::IndexAgrees, || "pinned values, or owners or totals of pins".to_owned())?;
         for (id, pin) in &self.pins.by_id {
             let fits = id.0.number <= self.pins.last
@@ -323,8 +317,15 @@ impl Shard {
                 })?;
                 continue;
             };
+            Violation::unless(
+                old.receipts.is_none() || new.receipts == old.receipts,
+                Invariant::IdempotentCommits,
+                || format!("the receipts of grant {id} changed"),
+            )?;
             for (slot, record) in old.records.iter() {
-                Violation::unless(new.records.get(&slot) == Some(record), Invariant::IdempotentCommits, || {
+                let is_kept = new.records.get(&slot) == Some(record)
+                    || new.receipted_outcome(&record.entry()) == Some(record.outcome());
+                Violation::unless(is_kept, Invariant::IdempotentCommits, || {
                     format!("the outcome of grant {id}, {slot} changed")
                 })?;
             }

@@ -138,6 +138,8 @@ pub enum ShardCommand {
     Tier(super::tier::TierCommand),
     /// Raises the shard to state version 11, which includes version 10.
     EnableVersion11,
+    /// Raises the shard to state version 12, which includes version 11.
+    EnableVersion12,
 }
 
 /// The result of a [`ShardCommand`].
@@ -184,7 +186,7 @@ pub enum ShardOutcome {
     Want,
     /// Result of `Durable`, unless it grants a slab.
     Durable(DurableOutcome),
-    /// Result of [`ColdCommand::Enable`], `EnableVersion10` and `EnableVersion11`.
+    /// Result of [`ColdCommand::Enable`] and of each `EnableVersion`.
     Enabled,
     /// Result of `History`.
     History,

@@ -17,10 +17,13 @@
 //! | `pins` | keeping values in place for long reads | *Leases hold*, *Nothing leaks* |
 //! | `pin_table` | the pins and their counts | |
 //! | `policies` | what planners know of namespaces and quotas | |
-//! | `pin_runs` | the pins of lookups, and their share of the memory | *Leases hold*, *Nothing leaks* |
+//! | `pin_runs` | the pins of lookups | *Leases hold*, *Nothing leaks* |
+//! | `pin_share` | the memory that pins hold, and its limit | |
+//! | `footprint`, `namespace_totals` | what each namespace occupies | |
 //! | `eviction` | choosing and evicting whole slabs | *Fresh space*, *Leases hold* |
 //! | `copies` | moving, adding, re-signing and removing copies | *No wrong value*, *Nothing unsigned* |
 //! | [`tier`] | copies of `cache` values on disk | *Deleted stays deleted*, *No wrong value* |
+//! | [`metadata`] | the memory that the records take on a meta node, and its budget | *Metadata is bounded* |
 //! | `purge` | clearing and deleting namespaces | *Nothing leaks* |
 //! | `check` | the checks of all invariants | |
 //! | [`durable`] | values in journals | *Durable means durable*, *Nothing leaks* |
@@ -31,11 +34,15 @@ mod command;
 mod copies;
 pub mod durable;
 mod eviction;
+mod footprint;
 pub mod home;
 mod leases;
 mod memory;
+pub mod metadata;
+mod namespace_totals;
 pub mod objects;
 mod pin_runs;
+mod pin_share;
 mod pin_table;
 mod pins;
 pub mod plan;
@@ -66,8 +73,10 @@ pub use eviction::cold::{ColdCommand, ColdVictim};
 pub use eviction::demand::Advance;
 pub use eviction::headroom::{Pace, REACTION};
 pub use eviction::victims::{Need, Room, Shortage, Victim, Watermarks};
+pub use footprint::{Footprint, Footprints};
 pub use memory::space::{Space, SpaceOf};
 pub use pin_runs::{KeepPins, PinRuns, PinnedRuns, SlotRun};
+pub use pin_share::PinShare;
 pub use purge::{PURGE_BATCH, PurgeCommand, Purged};
 pub use read::{Listed, Resolved, ResolvedCopy, SignedBatch};
 pub use refusal::{

@@ -17,7 +17,6 @@ use super::{
 };
 use crate::{
     Feature,
-    cow_arc::CowArc,
     requests::{RequestId, RequestRefusal},
 };
 use quarry_wire::{
@@ -40,7 +39,7 @@ pub(super) fn is_valid_duration(duration: Duration) -> bool {
 impl Shard {
     pub(super) fn pin(&mut self, requested: &PinRequest) -> Result<Pinned, PinRefusal> {
         match self.requests.lookup(self.now, self.settings.outcome_kept, requested.request)? {
-            Some(RequestOutcome::Pin(pinned)) => return Ok(pinned.clone()),
+            Some(RequestOutcome::Pin(pinned)) => return Ok(pinned),
             Some(RequestOutcome::Grant(_) | RequestOutcome::Delete(_) | RequestOutcome::Renew(_)) => {
                 return Err(RequestRefusal::Taken.into());
             }
@@ -61,7 +60,7 @@ impl Shard {
         }
         let pin = if values.is_empty() { None } else { Some(self.hold(requested.owner, term.until, values)) };
         let pinned = Pinned { pin, term, keys };
-        self.requests.record(requested.request, RequestOutcome::Pin(pinned.clone()));
+        self.record_outcome(requested.namespace, requested.request, &RequestOutcome::Pin(pinned.clone()));
         Ok(pinned)
     }
 
@@ -98,9 +97,7 @@ impl Shard {
 
     pub(super) fn has_room_for_pin(&self, owner: WriterId) -> bool {
         let PinLimits { per_owner, per_shard } = self.pin_limits();
-        self.pins.count_of(owner) < per_owner
-            && self.pins.by_id.len() < per_shard
-            && self.pins.totals.slots < PINNED_SLOTS_MAX
+        self.pins.count_of(owner) < per_owner && self.pins.by_id.len() < per_shard && self.pins.slots < PINNED_SLOTS_MAX
     }
 
     fn find_to_pin(&self, namespace: NamespaceId, key: &Key) -> Result<(ValueRef, Version), PinMiss> {
@@ -119,12 +116,15 @@ impl Shard {
         values.dedup();
         values.shrink_to_fit();
         for slab in values.chunk_by(|one, next| one.grant() == next.grant()).map(|chunk| chunk[0].grant()) {
-            if !self.pins.holds_slab(slab) {
-                self.pins.totals.slab_bytes += self.occupied_bytes(slab);
+            if !self.pins.holds_slab(slab)
+                && let Some((namespace, bytes)) = self.occupied(slab)
+            {
+                self.pins.slab_bytes.add(namespace, bytes);
             }
         }
         let id = self.pins.insert(self.generation, Pin { owner, end, values });
         self.deadlines.insert((end, Deadline::Unpin(id)));
+        self.charge_pin(id);
         id
     }
 
@@ -136,7 +136,7 @@ impl Shard {
         duration: Duration,
     ) -> Result<PinTerm, RenewRefusal> {
         match self.requests.lookup(self.now, self.settings.outcome_kept, request)? {
-            Some(RequestOutcome::Renew(term)) => return Ok(*term),
+            Some(RequestOutcome::Renew(term)) => return Ok(term),
             Some(RequestOutcome::Grant(_) | RequestOutcome::Delete(_) | RequestOutcome::Pin(_)) => {
                 return Err(RequestRefusal::Taken.into());
             }
@@ -147,7 +147,10 @@ impl Shard {
         }
         let until = self.extend(owner, id, duration).ok_or(RenewRefusal::UnknownPin { pin: id })?;
         let term = PinTerm { duration, until };
-        self.requests.record(request, RequestOutcome::Renew(term));
+        let length = self.requests.record(request, &RequestOutcome::Renew(term));
+        if let Some(namespace) = self.namespace_of_pin(id) {
+            self.charge_outcome(namespace, request, length);
+        }
         Ok(term)
     }
 
@@ -175,11 +178,14 @@ impl Shard {
     /// Removes a pin and quarantines the copies that only it retained.
     pub(super) fn unpin(&mut self, id: PinId) {
         let pin = self.pins.remove(id);
+        self.charges.release_pin(id);
         for value in pin.values.iter().copied() {
             let was_last_pin = self.pins.release_value(value);
             if was_last_pin {
-                if !self.pins.holds_slab(value.grant()) {
-                    self.pins.totals.slab_bytes -= self.occupied_bytes(value.grant());
+                if !self.pins.holds_slab(value.grant())
+                    && let Some((namespace, bytes)) = self.occupied(value.grant())
+                {
+                    self.pins.slab_bytes.subtract(namespace, bytes);
                 }
                 self.record_unpinned(value.grant());
                 self.release_unpinned(value);
@@ -204,22 +210,29 @@ impl Shard {
     pub(super) fn drop_pins(&mut self) {
         for (id, pin) in &self.pins.by_id {
             self.deadlines.remove(&(pin.end, Deadline::Unpin(*id)));
+            self.charges.release_pin(*id);
         }
         self.pins.clear();
     }
 
     /// The memory that a pin on `slab` keeps from eviction: its slots below the fill level, at all holders.
     pub(super) fn occupied_bytes(&self, slab: Ordinal) -> u64 {
-        let bytes = |slab: &CowArc<Slab>| {
-            u64::from(slab.fill.0) * u64::from(slab.grant.slot_size.0) * slab.grant.holders.len() as u64
-        };
-        self.slabs.get(&slab).map_or(0, bytes)
+        self.occupied(slab).map_or(0, |(_, bytes)| bytes)
     }
 
-    /// Records that `slab` has shrunk or gone. It occupied `before` bytes.
-    pub(super) fn record_shrunk(&mut self, slab: Ordinal, before: u64) {
-        if self.pins.holds_slab(slab) {
-            self.pins.totals.slab_bytes -= before - self.occupied_bytes(slab);
+    /// The namespace of `slab`, and its [`Self::occupied_bytes`].
+    pub(super) fn occupied(&self, slab: Ordinal) -> Option<(NamespaceId, u64)> {
+        let Slab { grant, fill, .. } = &**self.slabs.get(&slab)?;
+        Some((grant.namespace, u64::from(fill.0) * u64::from(grant.slot_size.0) * grant.holders.len() as u64))
+    }
+
+    /// Records that `slab` has shrunk or gone. `before` is what it [occupied](Self::occupied) until then.
+    pub(super) fn record_shrunk(&mut self, slab: Ordinal, before: Option<(NamespaceId, u64)>) {
+        if self.pins.holds_slab(slab)
+            && let Some((namespace, bytes)) = before
+        {
+            let freed = bytes - self.occupied_bytes(slab);
+            self.pins.slab_bytes.subtract(namespace, freed);
         }
     }
 

@@ -94,10 +94,11 @@ impl Shard {
         reach: Reach,
     ) -> Result<Purged, RequestRefusal> {
         if let Some(purged) = self.purges.requests.lookup(self.now, self.settings.outcome_kept, request)? {
-            return Ok(purged.clone());
+            return Ok(purged);
         }
         let purged = self.purge(namespace, after, reach);
-        self.purges.requests.record(request, purged.clone());
+        let length = self.purges.requests.record(request, &purged);
+        self.charge_outcome(namespace, request, length);
         Ok(purged)
     }
 

@@ -6,6 +6,7 @@ use super::{
     durable::{Durable, History, Terms},
     eviction::cold::Cold,
     memory::{holdings::Memory, occupancy::Occupancy, quarantine::Deadline, unused::Unused},
+    metadata::{Charges, Ledger},
     objects::Objects,
     pin_table::Pins,
     purge::Purges,
@@ -150,12 +151,21 @@ pub struct Shard {
     /// The disk entries. Snapshots store this field separately, and only from version 10.
     #[serde(skip)]
     pub(super) tier: Tier,
+    /// The metadata of the slabs and their batches.
+    #[serde(skip)]
+    pub(super) slab_ledger: Ledger,
+    /// The metadata of pins and request outcomes. Snapshots store this field separately, and only from version 12.
+    #[serde(skip)]
+    pub(super) charges: Charges,
     /// A snapshot's version stores this field.
     #[serde(skip)]
     pub(super) has_version_10: bool,
     /// The same for version 11.
     #[serde(skip)]
     pub(super) has_version_11: bool,
+    /// The same for version 12.
+    #[serde(skip)]
+    pub(super) has_version_12: bool,
 }
 
 impl Shard {
@@ -180,7 +190,7 @@ impl Shard {
             slabs: Map::new(),
             batches: Map::new(),
             values: value_index::ValueIndex::default(),
-            requests: Requests::new(),
+            requests: Requests::default(),
             pins: Pins::default(),
             occupancy: Occupancy::default(),
             deadlines: Set::default(),
@@ -194,8 +204,11 @@ impl Shard {
             history: History::default(),
             purges: Purges::default(),
             tier: Tier::default(),
+            slab_ledger: Ledger::default(),
+            charges: Charges::default(),
             has_version_10: false,
             has_version_11: false,
+            has_version_12: false,
         }
     }
 
@@ -245,6 +258,10 @@ impl Shard {
                 self.enter_version_11();
                 ShardOutcome::Enabled
             }
+            ShardCommand::EnableVersion12 => {
+                self.enter_version_12();
+                ShardOutcome::Enabled
+            }
         }
     }
 
@@ -268,6 +285,12 @@ impl Shard {
         }
     }
 
+    /// Every command of state version 12 calls this first.
+    pub(super) fn enter_version_12(&mut self) {
+        self.enter_version_11();
+        self.has_version_12 = true;
+    }
+
     /// Whether the shard has entered `version`. To ask for a behaviour, use [`Self::supports`].
     #[must_use]
     pub const fn has_entered(&self, version: StateVersion) -> bool {
@@ -275,6 +298,7 @@ impl Shard {
             StateVersion::V9 => self.cold.since.is_some(),
             StateVersion::V10 => self.has_version_10,
             StateVersion::V11 => self.has_version_11,
+            StateVersion::V12 => self.has_version_12,
         }
     }
 

@@ -5,14 +5,15 @@
 //! In these names, *cold* stands for all of state version 9, which introduced the eviction of cold slabs.
 
 use super::{
-    Shard, ValueKey, ValueRef,
+    Shard, ValueKey,
     durable::{Durable, History},
     eviction::cold::Cold,
     memory::{occupancy::Occupancy, unused::Unused, warm::Warm},
+    metadata::Charges,
     objects::{self, Objects},
     purge::Purges,
     tier::Tier,
-    value_index,
+    writes::receipts::StoredReceipts,
 };
 use crate::{
     StateVersion,
@@ -57,7 +58,10 @@ impl Shard {
     /// [`SnapshotError`].
     pub fn decode_from(input: impl io::Read) -> Result<Self, SnapshotError> {
         let mut state: Self = snapshot::decode_from(Machine::Shard, input)?;
-        state.share_keys();
+        state.values.link(|at| {
+            let slab = state.slabs.get(&at.grant())?;
+            Some(ValueKey::new(slab.grant.namespace, slab.records.get(&at.slot)?.key.clone()))
+        })?;
         state.memory.index = state.memory.index_of_state();
         state.occupancy = Occupancy::of(state.slabs.values());
         state.find_short_slabs();
@@ -65,22 +69,12 @@ impl Shard {
         state.used = state.used_of_state();
         state.unused = Unused::of(state.slabs.values());
         state.writers = state.writers_of_state();
-        state.pins = state.pins.recounted(|slab| state.occupied_bytes(slab));
+        state.pins = state.pins.recounted(|slab| state.occupied(slab));
         state.memory.warm = Warm::of(state.slabs.values());
         state.count_unuploaded();
+        state.count_slabs();
         state.check()?;
         Ok(state)
-    }
-
-    /// A snapshot stores each key twice. Makes the value index share the record's allocation.
-    fn share_keys(&mut self) {
-        let of_record = |at: ValueRef| Some(&self.slabs.get(&at.grant())?.records.get(&at.slot)?.key);
-        let mut shared = value_index::ValueIndex::default();
-        for (namespace, key, at) in self.values.iter() {
-            let key = of_record(at).filter(|known| *known == key).unwrap_or(key);
-            shared.insert(ValueKey::new(namespace, key.clone()), at);
-        }
-        self.values = shared;
     }
 }
 
@@ -90,6 +84,7 @@ impl snapshot::Stored for Shard {
     type Cold = (Durable, Objects, Cold, History, Purges, objects::StoredExtras);
     type Version10 = (objects::StoredDigests, objects::StoredReplaced, Tier);
     type Version11 = (objects::StoredKeeps, Vec<Ordinal>);
+    type Version12 = (StoredReceipts, Charges);
 
     fn extensions(&self) -> (Option<&Durable>, Option<&Objects>) {
         let durable = if self.durable.enabled { Some(&self.durable) } else { None };
@@ -140,5 +135,17 @@ impl snapshot::Stored for Shard {
             self.mark_overwritten(slab);
         }
         Self { objects: self.objects.with_keeps(keeps), has_version_11: true, ..self }
+    }
+
+    fn extension_12(&self) -> Option<Self::Version12> {
+        if !self.has_version_12 {
+            return None;
+        }
+        Some((self.stored_receipts(), self.charges.clone()))
+    }
+
+    fn extended_12(mut self, (receipts, charges): Self::Version12) -> Self {
+        self.restore_receipts(receipts);
+        Self { charges: charges.recounted(), has_version_12: true, ..self }
     }
 }

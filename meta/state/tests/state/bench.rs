@@ -297,6 +297,7 @@ impl Bench {
         let space = self.shard.space().total;
         assert_eq!(space.free_bytes, space.bytes, "Nothing leaks: {space:?}");
         assert_eq!(self.shard.values(), 0);
+        assert_eq!(self.shard.metadata_bytes().next(), None, "no namespace is left with metadata");
         let idle = self.shard.idle_extents().collect::<Vec<_>>();
         assert_eq!(idle.len() as u64, space.extents);
         for (extent, lend) in idle {

@@ -13,6 +13,7 @@ mod feed;
 mod grants;
 mod lending;
 mod members;
+mod metadata;
 mod moves;
 mod objects;
 mod pin_runs;

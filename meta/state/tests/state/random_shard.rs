@@ -592,7 +592,11 @@ fn replay(policy: Policy, log: &[(u64, ShardCommand)], snapshot_after: usize) ->
 
 fn run(policy: Policy, steps: Vec<Step>, snapshot_after: usize) -> TestCaseResult {
     let mut history = History::new(policy);
-    for step in steps {
+    for (index, step) in steps.into_iter().enumerate() {
+        // Half of the histories finish an upgrade on the way to their snapshot.
+        if 2 * index == snapshot_after {
+            history.apply(ShardCommand::EnableVersion12);
+        }
         history.run(step);
     }
     let other = replay(policy, &history.log, snapshot_after);

@@ -130,6 +130,23 @@ fn eviction_spares_an_unwritten_slab_for_a_second_unless_its_disk_has_fallen_beh
 }
 
 #[test]
+fn the_metadata_budget_takes_the_oldest_entry_that_is_only_on_disk_and_no_marker() {
+    let mut it = Tiered::new();
+    let resident = it.put("resident");
+    let spilled = it.spill(&resident);
+    it.apply(spilled);
+    for name in [GROUP_MARKER_PREFIX, "old", "new"] {
+        it.put_on_disk(name);
+    }
+    let before = it.bench.shard.metadata().cached;
+    let lost = TierCommand::Lost { node: NODE, positions: vec![it.head - 2] };
+    assert_eq!(it.bench.shard.disk_victims(SPACE, 1), std::slice::from_ref(&lost));
+    it.apply(lost);
+    assert!(it.bench.current("old").is_none() && it.bench.current("new").is_some());
+    assert!(it.bench.shard.metadata().cached < before);
+}
+
+#[test]
 fn an_entry_outlasts_eviction_a_load_and_a_restart_but_not_its_disk() {
     let mut it = Tiered::new();
     it.put_on_disk("a");

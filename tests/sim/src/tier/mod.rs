@@ -80,8 +80,8 @@ async fn start(world: &Rc<World>, log: &Rc<ClientLog>, encrypts: bool) -> Result
     let copies = if sim::chance(500) { 1 } else { 2 };
     run::bootstrap_with(world, &DATA_NODES, Policy { least: 1, ..Policy::new(Class::Cache, copies) }).await?;
     for shard in World::shards() {
-        let enabled = Client::internal(world).propose(shard, ShardCommand::EnableVersion11).await;
-        enabled.ok_or("a shard does not enter state version 11")?;
+        let enabled = Client::internal(world).propose(shard, ShardCommand::EnableVersion12).await;
+        enabled.ok_or("a shard does not enter state version 12")?;
     }
     let key = if encrypts { Some(Arc::new(DataKey::generate())) } else { None };
     let nodes = DATA_NODES.map(|id| DataNode::new(NodeId(id), world, key.clone()));

@@ -105,6 +105,9 @@ impl Health {
             );
             health.add(State::Degraded, problem);
         }
+        for problem in super::clients::unreachable_metas(&replies) {
+            health.add(State::Degraded, problem);
+        }
         if let Some(fewest_voters) = voter_counts.into_iter().min()
             && fewest_voters < VOTERS_MIN
         {
@@ -120,6 +123,7 @@ impl Health {
         // Only the directory leader decides whether data nodes are alive.
         let directory = leader_of(replies.iter().copied(), DIRECTORY);
         let Some(directory) = replies.iter().find(|reply| Some(NodeId(reply.node)) == directory) else { return health };
+        health.judge_budget(&directory.metadata);
         if let Some(problem) =
             directory.neediest.as_ref().and_then(|namespace| node_shortage(namespace, &directory.data_nodes))
         {
@@ -197,7 +201,7 @@ impl Health {
     }
 
     /// Adds a message without changing the state.
-    fn note(&mut self, note: String) {
+    pub(super) fn note(&mut self, note: String) {
         self.problems.push(note);
     }
 

@@ -3,15 +3,21 @@
 //! - `checkup.rs` runs the full check, which also connects to each data node.
 //! - `judge.rs` is its first step, and judges the status replies without I/O.
 //! - `disks.rs` describes the problems of disk tiers, and `paths.rs` those of paths and rails.
+//! - `clients.rs` describes the meta nodes that clients cannot reach, and expiring credentials.
+//! - `largest_users.rs` names the namespace that uses most of a full resource.
+//! - `budget.rs` judges the use of the metadata budget.
 //! - `objects.rs` fetches and interprets the counts of objects.
 //! - `outsiders.rs` diagnoses meta nodes that reply but take no part in the cluster.
 //!
 //! A data node is *late* if it still counts as alive, but has been silent for long enough to report. The directory
 //! declares it dead only after the whole *liveness timeout*, `node_silence_ms`.
 
+mod budget;
 pub(super) mod checkup;
+mod clients;
 mod disks;
 mod judge;
+mod largest_users;
 pub(super) mod objects;
 pub(super) mod outsiders;
 mod paths;

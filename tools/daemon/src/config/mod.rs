@@ -14,6 +14,7 @@ mod durable;
 mod encryption;
 mod invalid;
 mod layers;
+mod metadata;
 mod objects;
 mod reads;
 mod schema;
@@ -25,6 +26,7 @@ pub use durable::{JournalSection, RepairSection};
 pub use encryption::EncryptionSection;
 pub use invalid::InvalidSetting;
 pub use layers::{ConfigError, Overrides, is_encrypted, load, parse};
+pub use metadata::MetadataSection;
 pub use objects::{ObjectsSection, OriginSection};
 pub use reads::ReadsSection;
 pub use schema::{

@@ -4,6 +4,7 @@ use super::{
     CacheSection,
     durable::{JournalSection, RepairSection},
     encryption::EncryptionSection,
+    metadata::MetadataSection,
     objects::{ObjectsSection, OriginSection},
     reads::ReadsSection,
 };
@@ -48,6 +49,9 @@ pub struct MetaFile {
     /// The HTTP admin port.
     #[serde(default)]
     pub admin: AdminSection,
+    /// The budget of the metadata.
+    #[serde(default, skip_serializing)]
+    pub metadata: MetadataSection,
     /// The repair of lost copies.
     #[serde(default, skip_serializing)]
     pub repair: RepairSection,
@@ -166,9 +170,10 @@ pub struct RaftSection {
     pub election_ms_min: u64,
     /// Upper bound of the randomized election timeout.
     pub election_ms_max: u64,
-    /// The least number of log entries between snapshots. A state of over 16 MiB also waits for a log of half its size.
+    /// Log entries between snapshots. A state of over 16 MiB also waits for a log of half its size, and a log that reaches
+    /// its limit in bytes causes a snapshot earlier.
     pub snapshot_after_entries: u64,
-    /// Entries retained before a snapshot's index, for lagging followers.
+    /// Entries retained before a snapshot's index, for lagging followers. Fewer stay if they are large.
     pub entries_kept: u64,
     /// The number of shards, set at bootstrap or restore. In a file with `version = 1`, the default is 8.
     pub shards: u32,

@@ -225,6 +225,7 @@ fn invalid_journal_and_repair_settings_are_refused_by_key() {
             ("journal.size", &["0", "64", "-1", "1.5GiB", "64GB", "1GiB/s", "1025TiB", "true", ""][..]),
             ("journal.scrub_rate", &["8", "fast"]),
             ("journal.bytes", &["1GiB"]),
+            ("metadata.budget", &["0", "64", "half"]),
             ("repair.rate", &["100", "2TiB/s"]),
             ("repair.holder_grace", &["60", "25h"]),
             ("repair.cache", &["maybe"]),

@@ -113,7 +113,11 @@ impl ConfigFile for MetaFile {
             );
             return Some(InvalidSetting { key: "eviction.high_water_permille", expected, found: high.to_string() });
         }
-        self.repair.first_invalid().or_else(|| self.objects.first_invalid()).or_else(|| self.encryption.first_invalid())
+        self.repair
+            .first_invalid()
+            .or_else(|| self.metadata.first_invalid())
+            .or_else(|| self.objects.first_invalid())
+            .or_else(|| self.encryption.first_invalid())
     }
 }
 

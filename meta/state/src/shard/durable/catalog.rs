@@ -3,7 +3,11 @@
 use super::unuploaded::{PutId, Unuploaded};
 use crate::{
     ordered::{Map, Set},
-    shard::ValueKey,
+    shard::{
+        ValueKey,
+        metadata::{Ledger, sizes},
+        namespace_totals::NamespaceTotals,
+    },
 };
 use quarry_wire::{
     frame,
@@ -116,6 +120,7 @@ pub(in crate::shard) struct Catalog {
     /// The values without a copy.
     lost: Set<ValueKey>,
     pub(in crate::shard) unuploaded: Unuploaded,
+    pub(in crate::shard) ledger: Ledger,
 }
 
 impl Catalog {
@@ -137,7 +142,11 @@ impl Catalog {
     }
 
     pub(super) fn bytes_on(&self, node: NodeId) -> u64 {
-        self.listed.0.get(&node).copied().unwrap_or(0)
+        self.listed.by_node.get(&node).copied().unwrap_or(0)
+    }
+
+    pub(in crate::shard) const fn journal_bytes(&self) -> &NamespaceTotals {
+        &self.listed.by_namespace
     }
 
     pub(in crate::shard) fn next_hold_end(&self) -> Option<&(LogTime, ValueKey)> {
@@ -179,6 +188,7 @@ impl Catalog {
     pub(super) fn remove(&mut self, key: &ValueKey) -> Option<Value> {
         let value = self.values.remove(key)?;
         self.uncount_spread(&value.spread());
+        self.ledger.subtract(key.namespace, sizes::durable_value(key.key.as_bytes().len(), value.wanted));
         self.unuploaded.count_if_page(key, &value, false);
         self.listed.subtract(key, &value);
         if value.is_lost() {
@@ -233,6 +243,7 @@ impl Catalog {
     }
 
     fn count(&mut self, key: &ValueKey, value: &Value) {
+        self.ledger.add(key.namespace, sizes::durable_value(key.key.as_bytes().len(), value.wanted));
         *self.spreads.or_default(value.spread()) += 1;
         *self.stored.entry(key.namespace).or_default() += value.quota_bytes(&key.key);
         self.listed.add(key, value);
@@ -252,23 +263,28 @@ impl Catalog {
     }
 }
 
-/// The [`record_bytes`] of the listed copies, by node.
+/// The [`record_bytes`] of the listed copies.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-struct ListedBytes(BTreeMap<NodeId, u64>);
+struct ListedBytes {
+    by_node: BTreeMap<NodeId, u64>,
+    by_namespace: NamespaceTotals,
+}
 
 impl ListedBytes {
     fn add(&mut self, key: &ValueKey, value: &Value) {
         for copy in &value.copies {
-            *self.0.entry(copy.node).or_default() += record_bytes(key, value);
+            self.by_namespace.add(key.namespace, record_bytes(key, value));
+            *self.by_node.entry(copy.node).or_default() += record_bytes(key, value);
         }
     }
 
     fn subtract(&mut self, key: &ValueKey, value: &Value) {
         for copy in &value.copies {
-            let total = self.0.get_mut(&copy.node).expect("the copy was counted");
+            self.by_namespace.subtract(key.namespace, record_bytes(key, value));
+            let total = self.by_node.get_mut(&copy.node).expect("the copy was counted");
             *total -= record_bytes(key, value);
             if *total == 0 {
-                self.0.remove(&copy.node);
+                self.by_node.remove(&copy.node);
             }
         }
     }

@@ -123,6 +123,11 @@ impl Shard {
         holder.into_iter().flat_map(|holder| holder.orders.keys())
     }
 
+    /// The number of pages that nodes must still forget.
+    pub(in crate::shard) fn order_count(&self) -> u64 {
+        self.durable.holders.values().map(|holder| holder.orders.len() as u64).sum()
+    }
+
     pub(super) fn is_ordered(&self, node: NodeId, name: &PageName) -> bool {
         self.durable.holders.get(&node).is_some_and(|holder| holder.orders.contains_key(name))
     }

@@ -128,7 +128,7 @@ impl Shard {
         let mut census = Census {
             values: durable.catalog.values().len() as u64,
             orphans: durable.orphans.len() as u64,
-            orders: durable.holders.values().map(|holder| holder.orders.len() as u64).sum(),
+            orders: self.order_count(),
             expired: durable.expired,
             recovering,
             down,

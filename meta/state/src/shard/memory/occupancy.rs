@@ -12,7 +12,7 @@ use crate::{
         writes::grants::{Slab, Slot},
     },
 };
-use quarry_wire::ids::{NodeId, Ordinal, RegionId};
+use quarry_wire::ids::{NodeId, Ordinal, RegionId, SlotIndex};
 
 /// Slots by state: granted, committed and pinned.
 type ByState = [u64; 3];
@@ -107,15 +107,16 @@ impl Shard {
         mut replaced: impl FnMut(Slot),
     ) {
         let slab = &mut **self.slabs.get_mut(&id).expect("the changed slots' slab exists");
-        let row = &mut *slab.slots[holder];
+        let before = slab.usage();
         let mut ended = ByState::default();
         let mut begun = ByState::default();
         for slot in slots {
-            let old = std::mem::replace(&mut row[*slot as usize], new);
+            let old = slab.replace_slot(holder, SlotIndex(*slot), new);
             count(&mut ended, old);
             count(&mut begun, new);
             replaced(old);
         }
+        self.slab_ledger.replace(slab.grant.namespace, before, slab.usage());
         let region = slab.grant.holders[holder].region;
         let slot_bytes = u64::from(slab.grant.slot_size.0);
         self.occupancy.0.get_mut(&region).expect("the index has every slab").replace(ended, begun, slot_bytes);

@@ -69,6 +69,7 @@ impl Shard {
         self.advance_objects();
         self.requests.forget(self.now, self.settings.outcome_kept);
         self.purges.requests.forget(self.now, self.settings.outcome_kept);
+        self.charges.forget_outcomes(self.now, self.settings.outcome_kept);
     }
 
     /// Quarantines a range, merging it with adjacent ranges that have the same deadline.

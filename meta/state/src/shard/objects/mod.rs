@@ -22,6 +22,7 @@
 //! | `leases` | requests that may still reach the origin |
 //! | `judge` | the leader's decisions after a HEAD request to the origin |
 //! | `restore` | new generations and resharding |
+//! | `usage` | the memory that sessions and records take |
 //! | `read` | queries |
 //!
 //! Keeps *Nothing leaks*: every page has a session or a manifest. Keeps *Durable means durable*: an object loses its
@@ -50,6 +51,7 @@ mod store;
 mod table;
 mod tombstones;
 mod uploads;
+mod usage;
 
 pub use attempts::{Comparison, PartExtras};
 pub use command::{

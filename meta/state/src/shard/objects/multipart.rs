@@ -76,10 +76,15 @@ pub(super) struct Attempts {
     open: Map<u32, u32>,
     recorded: Map<u32, RecordedPart>,
     /// The sum of the recorded lengths.
-    length: u64,
+    pub(super) length: u64,
 }
 
 impl Attempts {
+    /// The open attempts and the recorded parts.
+    pub(super) const fn count(&self) -> usize {
+        self.open.len() + self.recorded.len()
+    }
+
     pub(super) fn accepts(&self, page: u32) -> bool {
         self.open.at_or_before(&page).is_some_and(|(_, end)| page < *end)
     }

@@ -18,6 +18,8 @@ use crate::{
     shard::{
         CommitEntry, CommitRefusal, Shard, ValueKey,
         durable::{PutId, Terms, Value},
+        metadata::Ledger,
+        namespace_totals::NamespaceTotals,
     },
 };
 use quarry_wire::{
@@ -80,6 +82,27 @@ pub(super) struct Sessions {
     by_put: Map<PutId, Session>,
     ends: Set<(LogTime, PutId)>,
     pub(super) multiparts: Map<(NamespaceId, Key, Version), PutId>,
+    pub(super) ledger: Ledger,
+    uploads: UploadTotals,
+}
+
+/// The open multipart uploads, and the length of their recorded parts.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(in crate::shard) struct UploadTotals {
+    pub(in crate::shard) count: NamespaceTotals,
+    pub(in crate::shard) bytes: NamespaceTotals,
+}
+
+impl UploadTotals {
+    fn add(&mut self, session: &Session) {
+        self.count.add(session.id.namespace, session.extra.multipart.into());
+        self.bytes.add(session.id.namespace, session.attempts.length);
+    }
+
+    fn subtract(&mut self, session: &Session) {
+        self.count.subtract(session.id.namespace, session.extra.multipart.into());
+        self.bytes.subtract(session.id.namespace, session.attempts.length);
+    }
 }
 
 impl Sessions {
@@ -101,7 +124,11 @@ impl Sessions {
         if session.extra.multipart {
             self.multiparts.insert(listed(&session.id), put);
         }
+        self.uploads.add(&session);
+        self.ledger.add(put.namespace, session.usage());
         if let Some(old) = self.by_put.insert(put, session) {
+            self.ledger.subtract(put.namespace, old.usage());
+            self.uploads.subtract(&old);
             self.ends.remove(&(old.end, put));
         }
         self.ends.insert((end, put));
@@ -112,7 +139,10 @@ impl Sessions {
         let end = self.get(id)?.end;
         self.ends.remove(&(end, put));
         self.multiparts.remove(&listed(id));
-        self.by_put.remove(&put)
+        self.uploads.subtract(&self.by_put[&put]);
+        let session = self.by_put.remove(&put)?;
+        self.ledger.subtract(put.namespace, session.usage());
+        Some(session)
     }
 }
 
@@ -133,6 +163,10 @@ impl From<Sessions> for Vec<Session> {
 }
 
 impl Shard {
+    pub(in crate::shard) const fn upload_totals(&self) -> &UploadTotals {
+        &self.objects.sessions.uploads
+    }
+
     pub(super) fn open_session(
         &mut self,
         request: RequestId,
@@ -167,7 +201,8 @@ impl Shard {
             Session { id, terms, end, extra, attempts: Attempts::default(), part_extras: Map::new(), chosen: None };
         self.durable.catalog.set_unuploaded(put, session.awaits_upload());
         self.objects.sessions.insert(session);
-        self.objects.requests.record(request, ObjectOutcome::Done);
+        let length = self.objects.requests.record(request, &ObjectOutcome::Done);
+        self.charge_outcome(put.namespace, request, length);
         Ok(ObjectOutcome::Done)
     }
 

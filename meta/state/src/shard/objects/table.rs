@@ -3,7 +3,7 @@
 use super::{Keeper, ObjectCount, ObjectId, ObjectRecord};
 use crate::{
     ordered::{Map, Set},
-    shard::durable::PutId,
+    shard::{durable::PutId, metadata::Ledger},
 };
 use quarry_wire::{ids::NamespaceId, key::Key, object::UploadState, units::LogTime};
 use serde::{Deserialize, Serialize};
@@ -48,6 +48,7 @@ pub(super) struct Table {
     pub(super) tombstones: Set<(LogTime, RecordKey)>,
     pub(super) states: BTreeMap<UploadState, ObjectCount>,
     usage: BTreeMap<NamespaceId, Usage>,
+    pub(super) ledger: Ledger,
 }
 
 /// A namespace's totals, beyond what the catalog counts.
@@ -100,6 +101,7 @@ impl Table {
     pub(super) fn insert(&mut self, record: Arc<ObjectRecord>) -> Option<Arc<ObjectRecord>> {
         let old = self.remove(&record.id);
         self.index(&record, true);
+        self.ledger.add(record.id.namespace, record.usage());
         self.records.insert(key_of(&record.id), record);
         old
     }
@@ -107,6 +109,7 @@ impl Table {
     pub(super) fn remove(&mut self, id: &ObjectId) -> Option<Arc<ObjectRecord>> {
         let record = self.records.remove(&key_of(id))?;
         self.index(&record, false);
+        self.ledger.subtract(id.namespace, record.usage());
         Some(record)
     }
 

@@ -31,7 +31,7 @@ impl Shard {
         expected: Option<Version>,
     ) -> ObjectResult {
         match self.objects.requests.lookup(self.now, self.settings.outcome_kept, request)? {
-            Some(outcome @ ObjectOutcome::Deleted(_)) => return Ok(outcome.clone()),
+            Some(outcome @ ObjectOutcome::Deleted(_)) => return Ok(outcome),
             Some(_) => return Err(RequestRefusal::Taken.into()),
             None => {}
         }
@@ -49,7 +49,8 @@ impl Shard {
             self.delete_object(namespace, key).or_else(|| in_origin.map(|version| self.add_tombstone(unknown(version))))
         };
         let outcome = ObjectOutcome::Deleted(keys.iter().map(delete).collect());
-        self.objects.requests.record(request, outcome.clone());
+        let length = self.objects.requests.record(request, &outcome);
+        self.charge_outcome(namespace, request, length);
         Ok(outcome)
     }
 

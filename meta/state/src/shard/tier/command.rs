@@ -20,7 +20,7 @@ pub enum TierCommand {
         /// For each slab, its slots with their positions on the disk.
         slabs: Vec<(GrantId, Vec<(SlotIndex, u64)>)>,
     },
-    /// Drops the entries whose frames a load has found damaged or overwritten.
+    /// Drops the entries whose frames a load has found damaged or overwritten, or that exceed the metadata budget.
     Lost {
         /// The node.
         node: NodeId,

@@ -5,7 +5,12 @@
 use super::DiskReport;
 use crate::{
     ordered::Map,
-    shard::{ValueKey, memory::holdings::Memory},
+    shard::{
+        ValueKey,
+        memory::holdings::Memory,
+        metadata::{Ledger, sizes},
+        namespace_totals::NamespaceTotals,
+    },
 };
 use quarry_wire::{
     ids::{NodeId, RegionId, RegionIndex},
@@ -51,6 +56,11 @@ pub(crate) struct Tier {
     /// The totals of each node that has a place.
     #[serde(skip)]
     pub(super) usage: BTreeMap<NodeId, DiskUsage>,
+    #[serde(skip)]
+    pub(in crate::shard) ledger: Ledger,
+    /// The payloads of the entries that have a place.
+    #[serde(skip)]
+    pub(in crate::shard) payload_bytes: NamespaceTotals,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -87,7 +97,13 @@ impl Tier {
     pub(in crate::shard) fn indexed(self) -> Self {
         let mut places = Vec::from_iter(self.entries.iter().filter_map(|(key, it)| Some((it.place?, key.clone()))));
         places.sort_unstable_by_key(|(place, _)| *place);
-        Self { places: places.into_iter().collect(), usage: self.count_usage(), ..self }
+        Self {
+            places: places.into_iter().collect(),
+            usage: self.count_usage(),
+            ledger: self.count_metadata(),
+            payload_bytes: self.count_payloads(),
+            ..self
+        }
     }
 
     /// The ID of the disk that the shard knows at `node`.
@@ -116,6 +132,15 @@ impl Tier {
         usage
     }
 
+    pub(super) fn count_payloads(&self) -> NamespaceTotals {
+        let placed = self.entries.iter().filter(|(_, entry)| entry.place.is_some());
+        placed.map(|(key, entry)| (key.namespace, entry.content.payload_bytes)).collect()
+    }
+
+    pub(in crate::shard) fn count_metadata(&self) -> Ledger {
+        self.entries.keys().map(|key| (key.namespace, sizes::disk_entry(&key.key))).collect()
+    }
+
     pub(super) fn insert(&mut self, key: ValueKey, entry: Entry) {
         self.remove(&key);
         if let Some(place) = entry.place {
@@ -123,15 +148,19 @@ impl Tier {
             // still claim this place.
             self.lose(place);
             self.places.insert(place, key.clone());
+            self.payload_bytes.add(key.namespace, entry.content.payload_bytes);
             self.usage.entry(place.node).or_default().add(entry.content);
         }
+        self.ledger.add(key.namespace, sizes::disk_entry(&key.key));
         self.entries.insert(key, entry);
     }
 
     pub(in crate::shard) fn remove(&mut self, key: &ValueKey) -> Option<Entry> {
         let entry = self.entries.remove(key)?;
+        self.ledger.subtract(key.namespace, sizes::disk_entry(&key.key));
         if let Some(place @ Place { node, .. }) = entry.place {
             self.places.remove(&place);
+            self.payload_bytes.subtract(key.namespace, entry.content.payload_bytes);
             let usage = self.usage.get_mut(&node).expect("every place is counted");
             usage.values -= 1;
             usage.bytes -= entry.content.payload_bytes;
@@ -147,7 +176,7 @@ impl Tier {
         let key = self.places.get(&place)?.clone();
         let entry = self.remove(&key)?;
         if is_marker(&key.key) {
-            self.entries.insert(key.clone(), Entry { place: None, ..entry });
+            self.insert(key.clone(), Entry { place: None, ..entry });
         }
         Some(key)
     }

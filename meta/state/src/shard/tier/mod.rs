@@ -11,6 +11,7 @@
 //!
 //! `entries` has the state, `command` and `apply` change it, and `read` queries it.
 //! `backlog`, `spills`, `loads` and `moves` plan the leader's jobs, and `grace` keeps eviction from overtaking them.
+//! `victims` chooses the entries that the metadata budget has no room for.
 
 mod apply;
 mod backlog;
@@ -21,6 +22,7 @@ mod loads;
 mod moves;
 mod read;
 mod spills;
+mod victims;
 
 pub use backlog::{Backlog, SpillJob};
 pub use command::{DiskReport, TierCommand};

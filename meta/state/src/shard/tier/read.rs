@@ -64,10 +64,11 @@ impl Shard {
 
     /// *Deleted stays deleted*: a key has the same version on disk as in memory.
     pub(in crate::shard) fn check_tier(&self) -> Result<(), Violation> {
-        let Tier { disks, entries, places, usage } = &self.tier;
+        let Tier { disks, entries, places, usage, payload_bytes, .. } = &self.tier;
         let is_versioned = self.supports(Feature::DiskTier) || self.tier == Tier::default();
         let is_counted = places.len() == entries.values().filter(|entry| entry.place.is_some()).count()
-            && *usage == self.tier.count_usage();
+            && *usage == self.tier.count_usage()
+            && *payload_bytes == self.tier.count_payloads();
         Violation::unless(is_versioned && is_counted, Invariant::IndexAgrees, || "invalid places on disk".to_owned())?;
         for (key, entry) in entries {
             let is_placed = |place: Place| disks.contains_key(&place.node) && places.get(&place) == Some(key);

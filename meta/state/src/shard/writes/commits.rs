@@ -24,7 +24,7 @@ use quarry_wire::{
     attestation::{Attestation, AttestationBatch, Placement},
     frame::header_bytes,
     grant::{Class, Grant, GrantHolder, Purpose},
-    ids::{CertificateSerial, Generation, GrantId, NodeId, Ordinal, SlotIndex},
+    ids::{CertificateSerial, Generation, GrantId, NamespaceId, NodeId, Ordinal, SlotIndex},
     limits::COMMIT_ENTRIES_MAX,
     merkle::{self, Hash},
     signed::Signature,
@@ -119,14 +119,15 @@ impl Shard {
             let unknown = CommitRefusal::UnknownGrant { grant: publish.grant };
             return vec![Err(unknown); publish.entries.len()];
         }
-        self.values.prefetch(self.slabs[&id].grant.namespace, publish.entries.iter().map(|entry| &entry.key));
+        let namespace = self.slabs[&id].grant.namespace;
+        self.values.prefetch(namespace, publish.entries.iter().map(|entry| &entry.key));
         let accepted = self.accept_batches(id, publish);
         let mut outcomes = Vec::with_capacity(publish.entries.len());
         for (index, entry) in publish.entries.iter().enumerate() {
             outcomes.push(self.commit(id, index, entry, &accepted));
         }
         for signed in accepted {
-            self.release_leaves(signed.batch, 1);
+            self.release_leaves(namespace, signed.batch, 1);
         }
         self.close_if_done(id);
         outcomes
@@ -160,6 +161,7 @@ impl Shard {
             let serial = *serial;
             let signature = *signature;
             let made = Batch { node, generation, serial, signature, root, leaves, live: 1 };
+            self.slab_ledger.add(grant.namespace, made.usage());
             self.batches.insert(batch, CowArc::new(made));
             accepted.push(AttestedBatch { holder, batch, leaf_of });
         }
@@ -173,6 +175,9 @@ impl Shard {
         if entry.slot.0 >= slab.grant.slots.0 {
             return Err(CommitRefusal::NoSuchSlot { slot: entry.slot, slots: slab.grant.slots });
         }
+        if let Some(outcome) = slab.receipted_outcome(entry) {
+            return outcome;
+        }
         if let Some(record) = slab.records.get(&entry.slot) {
             if !record.is_same_frame(entry) {
                 return Err(CommitRefusal::SlotTaken { slot: entry.slot, version: record.version });
@@ -184,7 +189,7 @@ impl Shard {
         let valid_copies = self.valid_copies(id, index, entry, accepted);
         let outcome = self.validate_commit(id, entry, valid_copies.len());
         let slab = self.slabs.get_mut(&id).expect("the entry was looked up above");
-        slab.records.insert(Record::of(entry, outcome));
+        self.slab_ledger.change(slab, |slab| slab.insert_record(Record::of(entry, outcome)));
         let value = ValueKey::new(slab.grant.namespace, entry.key.clone());
         let holders = slab.slots.len();
         let purpose = slab.grant.purpose;
@@ -306,10 +311,11 @@ impl Shard {
     }
 
     /// Drops `count` references to `batch`, and removes the batch with the last one.
-    pub(in crate::shard) fn release_leaves(&mut self, batch: BatchRef, count: usize) {
+    pub(in crate::shard) fn release_leaves(&mut self, namespace: NamespaceId, batch: BatchRef, count: usize) {
         let held = self.batches.get_mut(&batch).expect("a committed slot or a Publish keeps its batch");
         held.live -= u32::try_from(count).expect("a batch has few leaves");
         if held.live == 0 {
+            self.slab_ledger.subtract(namespace, held.usage());
             self.batches.remove(&batch);
         }
     }

@@ -16,7 +16,7 @@ impl Shard {
         keys: &[DeleteKey],
     ) -> Result<Vec<Result<Deleted, DeleteRefusal>>, RequestRefusal> {
         match self.requests.lookup(self.now, self.settings.outcome_kept, request)? {
-            Some(RequestOutcome::Delete(outcomes)) => return Ok(outcomes.clone()),
+            Some(RequestOutcome::Delete(outcomes)) => return Ok(outcomes),
             Some(RequestOutcome::Grant(_) | RequestOutcome::Pin(_) | RequestOutcome::Renew(_)) => {
                 return Err(RequestRefusal::Taken);
             }
@@ -26,7 +26,7 @@ impl Shard {
         for key in keys {
             outcomes.push(self.delete_one(namespace, key));
         }
-        self.requests.record(request, RequestOutcome::Delete(outcomes.clone()));
+        self.record_outcome(namespace, request, &RequestOutcome::Delete(outcomes.clone()));
         Ok(outcomes)
     }
 

@@ -12,14 +12,14 @@
 //! ```
 //! Move and load grants, whose writers are the holders themselves, have the same lifecycle.
 
-use super::records::Records;
+use super::{receipts::Receipts, records::Records};
 use crate::{
     cow_arc::CowArc,
     directory::Policy,
     requests::RequestRefusal,
     shard::{
         BatchRef, GrantRefusal, GrantRequest, MoveRequest, Proposed, RequestOutcome, SealRefusal, Shard, ValueRef,
-        durable::Terms, memory::quarantine::Deadline,
+        durable::Terms, memory::quarantine::Deadline, metadata::SlabCounts,
     },
 };
 use quarry_wire::{
@@ -32,6 +32,7 @@ use quarry_wire::{
 use serde::{Deserialize, Serialize};
 use std::{
     collections::{BTreeMap, BTreeSet},
+    sync::Arc,
     time::Duration,
 };
 
@@ -83,13 +84,18 @@ pub(in crate::shard) struct Slab {
     pub(in crate::shard) phase: Phase,
     /// Slots at or above this level accept no frame. Equals the slot count until the grant is sealed.
     pub(in crate::shard) fill: SlotCount,
-    /// One row per holder, in the grant's order.
+    /// One row per holder, in the grant's order. The rows are empty once the slab has `receipts`.
     pub(in crate::shard) slots: Vec<Row>,
     /// Commit outcomes. A forgotten grant keeps only those of slots that hold copies.
     pub(in crate::shard) records: CowArc<Records>,
     /// Whether a disk has overwritten one of its values. Snapshots store this separately, and only from version 11.
     #[serde(skip)]
     pub(in crate::shard) is_overwritten: bool,
+    /// What replaces the records once no copy is left. Snapshots store this separately, and only from version 12.
+    #[serde(skip)]
+    pub(in crate::shard) receipts: Option<Arc<Receipts>>,
+    #[serde(skip)]
+    pub(in crate::shard) counts: SlabCounts,
 }
 
 impl Slab {
@@ -179,7 +185,7 @@ impl Shard {
         terms: Terms,
     ) -> Result<Grant, GrantRefusal> {
         match self.requests.lookup(self.now, self.settings.outcome_kept, requested.request)? {
-            Some(RequestOutcome::Grant(grant)) => return Ok(grant.clone()),
+            Some(RequestOutcome::Grant(grant)) => return Ok(grant),
             Some(RequestOutcome::Delete(_) | RequestOutcome::Pin(_) | RequestOutcome::Renew(_)) => {
                 return Err(RequestRefusal::Taken.into());
             }
@@ -204,7 +210,7 @@ impl Shard {
         if self.is_durable(grant.namespace) {
             self.open_write(&grant, terms);
         }
-        self.requests.record(requested.request, RequestOutcome::Grant(grant.clone()));
+        self.record_outcome(grant.namespace, requested.request, &RequestOutcome::Grant(grant.clone()));
         Ok(grant)
     }
 
@@ -268,7 +274,18 @@ impl Shard {
         let slots = vec![row; grant.holders.len()];
         let fill = grant.slots;
         let records = CowArc::new(Records::default());
-        let slab = Slab { grant, expires_at, phase: Phase::Open, fill, slots, records, is_overwritten: false };
+        let slab = Slab {
+            grant,
+            expires_at,
+            phase: Phase::Open,
+            fill,
+            slots,
+            records,
+            is_overwritten: false,
+            receipts: None,
+            counts: SlabCounts::default(),
+        };
+        self.slab_ledger.add(slab.grant.namespace, slab.usage());
         self.occupancy.add(&slab);
         self.slabs.insert(id, CowArc::new(slab));
     }
@@ -359,7 +376,7 @@ impl Shard {
 
     pub(in crate::shard) fn seal(&mut self, grant: GrantId, fill: SlotCount) -> Result<SlotCount, SealRefusal> {
         let id = grant.sequence;
-        let occupied = self.occupied_bytes(id);
+        let occupied = self.occupied(id);
         let known = self.slabs.get_mut(&id).filter(|slab| slab.grant.id == grant && slab.phase != Phase::Forgotten);
         let slab = known.ok_or(SealRefusal::UnknownGrant { grant })?;
         if fill > slab.grant.slots {
@@ -395,7 +412,7 @@ impl Shard {
 
     fn end(&mut self, id: Ordinal, phase: Phase, granted: SlotRelease) {
         let slab = self.slabs.get_mut(&id).expect("the ending grant has a slab");
-        slab.phase = phase;
+        self.slab_ledger.change(slab, |slab| slab.phase = phase);
         slab.records.shrink();
         self.memory.warm.ended(slab, self.now);
         let expires_at = slab.expires_at;
@@ -409,6 +426,7 @@ impl Shard {
             self.release_granted(id, holder, granted);
         }
         self.note_short_values(id);
+        self.drop_if_empty(id);
     }
 
     /// Releases the slots that are still granted at one holder.
@@ -429,14 +447,14 @@ impl Shard {
                 leaves.push(batch);
             }
         });
-        for same in leaves.chunk_by(PartialEq::eq) {
-            self.release_leaves(same[0], same.len());
-        }
         let slab = &self.slabs[&id];
         let at = slab.grant.holders[holder];
         let Offset(start) = slab.grant.offset(&at, SlotIndex(run[0])).expect("the slab has this slot");
         let bytes = u64::from(slab.grant.slot_size.0) * run.len() as u64;
         let namespace = slab.grant.namespace;
+        for same in leaves.chunk_by(PartialEq::eq) {
+            self.release_leaves(namespace, same[0], same.len());
+        }
         self.release_quota(namespace, bytes);
         self.put(Slab::extent(&at), start, bytes, to);
     }
@@ -453,28 +471,38 @@ impl Shard {
     /// Drops the grant's outcomes. The slab remains while it holds a copy.
     pub(in crate::shard) fn forget(&mut self, id: Ordinal) {
         let slab = self.slabs.get_mut(&id).expect("a Forget deadline refers to an existing slab");
-        slab.phase = Phase::Forgotten;
         let slots = slab.slots.clone();
         let copied =
             |slot: SlotIndex| slots.iter().any(|at| at.get(slot.0 as usize).is_some_and(|state| state.is_copy()));
-        slab.records.retain(copied);
+        self.slab_ledger.change(slab, |slab| {
+            slab.phase = Phase::Forgotten;
+            slab.records.retain(copied);
+            slab.counts.drop_records_without_copy();
+        });
         self.drop_if_empty(id);
     }
 
-    /// Removes a forgotten slab without a copy.
+    /// Removes a slab without a copy if it is forgotten, and shrinks it to receipts if its grant has only ended.
     pub(in crate::shard) fn drop_if_empty(&mut self, id: Ordinal) {
-        if self.slabs.get(&id).is_some_and(|slab| slab.phase == Phase::Forgotten && !slab.has_copies()) {
-            let occupied = self.occupied_bytes(id);
+        let Some(slab) = self.slabs.get(&id) else { return };
+        if slab.phase.is_live() || slab.counts.has_values() {
+            return;
+        }
+        if slab.phase == Phase::Forgotten {
+            self.slab_ledger.subtract(slab.grant.namespace, slab.usage());
+            let occupied = self.occupied(id);
             self.occupancy.remove(&self.slabs.remove(&id).expect("it was just looked up"));
             self.losses.forget(id);
             self.record_shrunk(id, occupied);
             self.cold.unpinned.remove(&id);
+        } else {
+            self.shrink_to_receipts(id);
         }
     }
 
     /// Releases one slot at one holder. The caller updates keys, records and the grant's phase.
     pub(in crate::shard) fn release_slot(&mut self, id: Ordinal, holder: usize, slot: SlotIndex, to: SlotRelease) {
-        if self.slabs[&id].slots[holder][slot.0 as usize] != Slot::Gone {
+        if self.slabs[&id].slot(holder, slot).is_some_and(|state| state != Slot::Gone) {
             self.release_run(id, holder, &[slot.0], to);
         }
     }
@@ -502,7 +530,7 @@ impl Shard {
 
     /// Marks a superseded copy as pinned. Returns false if the slot holds no copy.
     fn retain_pinned(&mut self, id: Ordinal, holder: usize, slot: SlotIndex) -> bool {
-        let state = self.slabs[&id].slots[holder][slot.0 as usize];
+        let Some(state) = self.slabs[&id].slot(holder, slot) else { return false };
         if let Slot::Committed { batch, leaf } = state {
             self.replace_slots(id, holder, &[slot.0], Slot::Pinned { batch, leaf }, drop);
         }

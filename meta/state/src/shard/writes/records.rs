@@ -61,6 +61,22 @@ impl Record {
     pub(in crate::shard) const fn content(&self) -> Content {
         Content { kind: self.kind, payload_bytes: self.payload_bytes, payload_crc: self.payload_crc }
     }
+    /// An entry that repeats this commit. A record does not keep the mode, so any will do.
+    pub(in crate::shard) fn entry(&self) -> CommitEntry {
+        let Self { ref key, version, kind, payload_bytes, payload_crc, .. } = *self;
+        CommitEntry {
+            slot: self.slot(),
+            key: key.clone(),
+            version,
+            kind,
+            payload_bytes,
+            payload_crc,
+            mode: Mode::Replace,
+        }
+    }
+    pub(in crate::shard) const fn is_applied(&self) -> bool {
+        self.other.is_none()
+    }
     const fn slot(&self) -> SlotIndex {
         SlotIndex(self.slot as u32)
     }
@@ -84,6 +100,9 @@ impl Records {
             Some(found) if found.slot() == slot => Ok(slot.0 as usize),
             _ => self.0.binary_search_by_key(&slot, Record::slot),
         }
+    }
+    pub(in crate::shard) const fn len(&self) -> usize {
+        self.0.len()
     }
     pub(in crate::shard) fn get(&self, slot: &SlotIndex) -> Option<&Record> {
         self.find(*slot).ok().map(|at| &self.0[at])

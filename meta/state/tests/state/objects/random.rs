@@ -265,6 +265,9 @@ fn any_order_of_commands_keeps_the_invariants_and_leaks_nothing() {
             if seed % 4 >= 2 && step == STEPS / 4 {
                 history.store.apply(ShardCommand::EnableVersion11);
             }
+            if seed % 4 == 3 && step == STEPS / 3 {
+                history.store.apply(ShardCommand::EnableVersion12);
+            }
             history.step();
             history.compare_with_scan();
             reached.extend(history.store.shard.list_objects(SPACE, b"", None).map(|record| record.state()));

@@ -19,7 +19,7 @@ The [list of hosts](hosts.md) takes the same settings. `deploy/systemd` has two 
   as the setting's type, without surrounding spaces or double quotes.
 - Unknown keys are refused in every source.
 - Relative paths in the file, the environment and `--set` start at the file's folder, and those in other flags at the working directory.
-- In `[memory]`, `[cache]`, `[journal]`, `[origin]` and `[repair]`, a size is a whole number of bytes, KiB, MiB, GiB or TiB.
+- In `[memory]`, `[cache]`, `[journal]`, `[metadata]`, `[origin]` and `[repair]`, a size is a whole number of bytes, KiB, MiB, GiB or TiB.
 - `tls.mode` is `mutual` or `off`.
 - The ranges hold while the other settings have their defaults. `raft.election_ms_min` must exceed two heartbeats and be
   below `raft.election_ms_max`. Use the same value on all meta nodes, because the leader lease depends on it.";
@@ -63,6 +63,7 @@ fn daemon_defaults() -> BTreeMap<&'static str, String> {
         ("origin.cache", format!("`\"{}\"`", size(origin.cache_bytes))),
         ("origin.reads", format!("`{}`", origin.reads)),
         ("origin.uploads", format!("`{}`", origin.uploads)),
+        ("metadata.budget", "unset".to_owned()),
         ("repair.holder_grace", span(repair.holder_grace)),
         ("repair.rate", format!("`\"{}/s\"`", size(repair.bytes_per_second))),
         ("repair.cache", format!("`{}`", repair.cache)),
