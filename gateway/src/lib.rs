@@ -22,5 +22,5 @@ mod watched;
 
 pub use keys::{AccessKey, AccessKeys, KeysError, Rights, Role};
 pub use metrics::describe_metrics;
-pub use net::{Gateway, StartError};
+pub use net::{Gateway, StartError, is_serving_connection};
 pub use settings::{Settings, SocketSettings, TlsSettings};

@@ -13,18 +13,15 @@
 //! again, so it states its *patience*, for which a silent holder counts like a syncing one.
 
 use super::coordinator::{CONFIRM_MAX, Commit, ConfirmResult, EntryResults, IndexedEntry, not_ready};
-use futures::{FutureExt as _, future::Either};
-use quarry_proto::{
-    call_id::CallId,
-    v1::{self, commit_outcome::Code},
-};
+use crate::calls::scope::in_current_call;
+use futures::FutureExt as _;
+use quarry_proto::v1::{self, commit_outcome::Code};
 use quarry_wire::ids::NodeId;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::{
     task::JoinSet,
     time::{Instant, sleep, timeout_at},
 };
-use tracing::Instrument as _;
 
 /// The wait for a syncing holder leaves `1 / PUBLISH_SHARE` of the remaining time for the Publish.
 const PUBLISH_SHARE: u32 = 8;
@@ -136,15 +133,6 @@ fn depends_on_syncing(confirmations: &Confirmations, entries: usize, needed: usi
     let syncing =
         confirmations.values().filter(|it| matches!(it, ConfirmResult::Syncing | ConfirmResult::Late)).count();
     shortfalls(confirmations, entries, needed).any(|missing| missing <= syncing)
-}
-
-/// Keeps the request id and the span of the current call for work that moves to another task.
-fn in_current_call<F: Future>(work: F) -> impl Future<Output = F::Output> {
-    let work = Box::pin(work.in_current_span());
-    match CallId::current() {
-        Some(id) => Either::Left(id.scope(work)),
-        None => Either::Right(work),
-    }
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ use super::{
     metrics::{self, Operation},
     namespaces::{Namespace, Namespaces},
 };
+use crate::calls::scope::in_current_call;
 use futures::future::BoxFuture;
 use quarry_origin::{Change, ListRequest, Origin, OriginTime, Revision, Step};
 use quarry_proto::{objects, refusal::Refusal, v1};
@@ -81,7 +82,8 @@ pub(crate) async fn check(
     let steps = match namespaces.client_of(url, deadline).await {
         Ok(origin) => {
             // The task survives the call, so that it removes the object that it writes.
-            let task = tokio::spawn(async move { quarry_origin::check(&*origin, request.read_only).await });
+            let task =
+                tokio::spawn(in_current_call(async move { quarry_origin::check(&*origin, request.read_only).await }));
             let steps = timeout_at(deadline, task).await.ok().and_then(Result::ok);
             steps.unwrap_or_else(|| failed(if request.read_only { "list" } else { "check" }, timed_out()))
         }
@@ -104,7 +106,7 @@ pub(crate) async fn check_create_once(
 ) -> Result<v1::CheckCreateOnceReply, OriginCallError> {
     let origin = namespaces.client_of(objects::origin(&request.origin)?, deadline).await?;
     // The task survives the call, so that it removes the object that it writes.
-    let task = tokio::spawn(async move { origin.check_create_once().await });
+    let task = tokio::spawn(in_current_call(async move { origin.check_create_once().await }));
     let check = async { task.await.map_err(|error| unavailable(format!("the check was interrupted: {error}")))? };
     Ok(v1::CheckCreateOnceReply { failure: None, passed: send(Operation::Check, deadline, check).await? })
 }

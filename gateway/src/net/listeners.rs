@@ -23,6 +23,17 @@ use tracing::warn;
 
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
+tokio::task_local! {
+    /// Marks the task of a connection.
+    static CONNECTION: ();
+}
+
+/// Whether the current task serves a client's connection. The gateway loses only that connection if the task panics.
+#[must_use]
+pub fn is_serving_connection() -> bool {
+    CONNECTION.try_with(|()| ()).is_ok()
+}
+
 /// Why a gateway did not start.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -105,7 +116,8 @@ impl Gateway {
                 Ok(Accepted::Tcp(stream)) => match remote.take() {
                     Some(permit) => {
                         let tls = tls.as_ref().map(|tls| TlsAcceptor::from(tls.last_valid()));
-                        tasks.spawn(server.clone().serve_tcp(stream, tls, graceful.watcher(), permit));
+                        let connection = server.clone().serve_tcp(stream, tls, graceful.watcher(), permit);
+                        tasks.spawn(CONNECTION.scope((), connection));
                     }
                     None if tls.is_none() => reply_overloaded(stream),
                     None => {}
@@ -114,7 +126,8 @@ impl Gateway {
                     Some(permit) => {
                         let passed = Passed::default();
                         let stream = PassingStream::new(stream, passed.clone());
-                        tasks.spawn(server.clone().serve(stream, Some(passed), graceful.watcher(), permit));
+                        let connection = server.clone().serve(stream, Some(passed), graceful.watcher(), permit);
+                        tasks.spawn(CONNECTION.scope((), connection));
                     }
                     None => reply_overloaded(stream),
                 },

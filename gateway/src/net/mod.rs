@@ -15,4 +15,4 @@ mod listeners;
 mod tls;
 mod unix;
 
-pub use listeners::{Gateway, StartError};
+pub use listeners::{Gateway, StartError, is_serving_connection};

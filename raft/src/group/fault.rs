@@ -95,6 +95,8 @@ impl Faults {
     pub(crate) fn record_panics<R>(&self, operation: impl FnOnce() -> String, work: impl FnOnce() -> R) -> R {
         catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|panic| {
             let why = format!("the program panicked while trying to {}: {}", operation(), message(&*panic));
+            // The daemon may exit for the panic itself, before it sees the fault that names the operation.
+            tracing::error!(why, "the group has failed");
             self.record(Fault::new(FaultCause::Panic, why));
             resume_unwind(panic)
         })

@@ -18,6 +18,7 @@ use hyper_util::{
     service::TowerToHyperService,
 };
 use metrics::{Gauge, counter, gauge};
+use quarry_proto::call_id::CallId;
 use quarry_trust::{CONNECTIONS, CONNECTIONS_REFUSED};
 use std::{io::Write as _, sync::Arc, time::Duration};
 use tokio::{
@@ -60,6 +61,7 @@ pub async fn serve(listener: TcpListener, router: Router) {
     let open_connections = gauge!(CONNECTIONS, "listener" => "http", "of" => "anyone");
     let refused = counter!(CONNECTIONS_REFUSED, "listener" => "http", "resource" => "connections");
     let mut connections = JoinSet::new();
+    let mut served = 0;
     loop {
         let socket = tokio::select! {
             accepted = listener.accept() => match accepted {
@@ -80,11 +82,13 @@ pub async fn serve(listener: TcpListener, router: Router) {
         open_connections.increment(1.0);
         let connection = ConnectionPermit { _permit: permit, open_connections: open_connections.clone() };
         let router = router.clone();
-        connections.spawn(async move {
+        served += 1;
+        // As a call, the connection cannot end the daemon by a panic.
+        connections.spawn(CallId::new(served).scope(async move {
             let _connection = connection;
             // An error or timeout affects only this client.
             drop(timeout(CONNECTION_LIFETIME, serve_connection(socket, router)).await);
-        });
+        }));
     }
 }
 

@@ -56,6 +56,7 @@ pub fn main() -> ExitCode {
     }
     if is_daemon {
         logs::queue_panics();
+        quarry_daemon::panics::watch();
     }
     let result = match runtime(is_gateway) {
         Ok(runtime) => {
@@ -100,7 +101,8 @@ fn few_processors() -> bool {
 async fn run(command: Command, log_format: Option<LogFormat>, format: Format) -> Result<(), Failure> {
     // Daemons start logging once they know their node id.
     if !is_daemon(&command) {
-        logs::start(None, logs::COMMAND, log_format)?;
+        // A program that asks for JSON also parses standard error.
+        logs::start(None, if format == Format::Json { "off" } else { logs::COMMAND }, log_format)?;
     }
     match command {
         Command::Meta(args) => {

@@ -1,7 +1,7 @@
 //! Shares one request to an origin among concurrent callers. Such a running request is a *flight*.
 
 use crate::{
-    calls::refusals,
+    calls::{refusals, scope::in_current_call},
     origins::failure::{OriginCallError, timed_out},
 };
 use futures::{
@@ -61,6 +61,7 @@ impl<K: Ord + Clone + Send + 'static, T: Clone + Send + Sync + 'static> Flights<
 
     fn spawn(&self, key: K, request: impl Future<Output = Result<T, OriginCallError>> + Send + 'static) -> Flight<T> {
         let flights = Arc::clone(&self.0);
+        let request = in_current_call(request);
         let task = tokio::spawn(async move {
             let result = AssertUnwindSafe(request).catch_unwind().await;
             flights.lock().remove(&key);

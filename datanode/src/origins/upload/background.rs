@@ -3,6 +3,7 @@
 //! They have the normal priority: at a lower one, a busy host would leave them almost no CPU. Work on these threads
 //! shares no connection and takes no lock that a foreground call needs.
 
+use crate::calls::scope::in_current_call;
 use parking_lot::Mutex;
 use std::{io, num::NonZero, thread};
 use tokio::runtime::{Builder, Runtime};
@@ -25,7 +26,7 @@ impl Background {
             Some(runtime) => runtime,
             None => start()?,
         };
-        Ok(AbortOnDropHandle::new(slot.insert(runtime).spawn(task)))
+        Ok(AbortOnDropHandle::new(slot.insert(runtime).spawn(in_current_call(task))))
     }
 }
 

@@ -13,6 +13,7 @@ use super::{
     throttle::Throttle,
 };
 use crate::{
+    calls::scope::in_current_call,
     durable::budget::ByteBudget,
     origins::{
         failure::{self, OriginCallError, unavailable},
@@ -111,7 +112,7 @@ impl Stager {
         running.retain(|_, part| part.upgrade().is_some());
         let run = self.stop.clone().run_until_cancelled_owned(Arc::clone(self).run(namespace, plan));
         let interrupted = || failed(PartError::Origin(unavailable("the data node interrupted the part")));
-        let task = AbortOnDropHandle::new(tokio::spawn(run));
+        let task = AbortOnDropHandle::new(tokio::spawn(in_current_call(run)));
         let part = task.map(move |outcome| outcome.ok().flatten().unwrap_or_else(interrupted)).boxed().shared();
         running.insert(id.clone(), part.downgrade().expect("the task was not polled"));
         part

@@ -16,6 +16,7 @@ use quarry_daemon::{
     http::EXPOSITION,
     http_limits, logs,
     metrics::{Exporter, UPKEEP},
+    panics,
     serve::ShutdownSignals,
     service_manager::notify,
 };
@@ -62,7 +63,7 @@ impl Readiness {
     }
 
     /// Asks the cluster itself, because a load balancer sends no requests to a gateway that is not ready.
-    async fn check_credentials(self: Arc<Self>, client: Client) {
+    async fn check_credentials(&self, client: &Client) {
         loop {
             sleep(CREDENTIALS_CHECK_PAUSE).await;
             match client.list_namespaces().await {
@@ -97,9 +98,6 @@ pub(crate) async fn run(args: &GatewayArgs, log_format: Option<LogFormat>, forma
     if args.tls_certificate.is_none() && !args.listen.ip().is_loopback() {
         warn!("TLS is off: requests are signed, but the network can read objects and repeat requests");
     }
-    if admin.is_some() {
-        admin_tasks.spawn(Arc::clone(&readiness).check_credentials(client.clone()));
-    }
     readiness.is_serving.store(true, Ordering::Relaxed);
     notify(&[NotifyState::Ready]);
     info!(endpoint, socket = ?args.socket, ?admin, "the gateway serves");
@@ -112,7 +110,12 @@ pub(crate) async fn run(args: &GatewayArgs, log_format: Option<LogFormat>, forma
         notify(&[NotifyState::Stopping]);
         info!("the gateway drains");
     };
-    gateway.serve(stop, args.stop_timeout).await;
+    tokio::select! {
+        () = gateway.serve(stop, args.stop_timeout) => {}
+        // As a task of its own, this loop could end unnoticed by a panic within one of its calls.
+        () = readiness.check_credentials(&client), if admin.is_some() => {}
+        failure = panics::failure_of("gateway") => return Err(failure),
+    }
     if let Err(error) = client.close().await {
         warn!(%error, "failed to close the client");
     }
