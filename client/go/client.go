@@ -9,6 +9,7 @@ import (
 	"net/http"
 	"net/url"
 	"os"
+	"path/filepath"
 	"strconv"
 	"strings"
 	"time"
@@ -66,6 +67,7 @@ func New(config Config) (*Client, error) {
 		IdleConnTimeout: 4 * time.Second,
 	}
 	if config.Socket != "" {
+		client.config.Socket = absoluteSocket(config.Socket)
 		return client, nil
 	}
 	endpoint, err := url.Parse(strings.TrimSuffix(config.Endpoint, "/"))
@@ -78,6 +80,21 @@ func New(config Config) (*Client, error) {
 	}
 	client.base = endpoint.String()
 	return client, nil
+}
+
+// socketPathMax is the length of the longest path that the address of a Unix socket holds on every system.
+const socketPathMax = 103
+
+// absoluteSocket lets later connections find the socket after the process has changed its working directory.
+// An abstract name stays as it is, and so does a path that would become too long.
+func absoluteSocket(path string) string {
+	folder, err := os.Getwd()
+	// filepath.Abs would remove "..", which is wrong after a symbolic link.
+	absolute := folder + string(filepath.Separator) + path
+	if err != nil || filepath.IsAbs(path) || path[0] == '@' || len(absolute) > socketPathMax {
+		return path
+	}
+	return absolute
 }
 
 func (c *Client) dial(ctx context.Context, network, address string) (net.Conn, error) {

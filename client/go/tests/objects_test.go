@@ -273,3 +273,14 @@ func TestTheProgramOfTheManualRunsInAModuleOfItsOwn(t *testing.T) {
 	command.Env = append(os.Environ(), "QUARRY_GATEWAY_SOCKET="+gateway.Socket, "QUARRY_SOURCE="+must(filepath.Abs("../../..")))
 	equal(t, string(must(command.Output())), "step-1/main.go uploaded\npackage main\n")
 }
+
+func TestARelativeSocketSurvivesAChangeOfDirectory(t *testing.T) {
+	must(connect(t, "socket").CreateObjects(ctx, "go-relative", once))
+	before := must(os.Getwd())
+	equal(t, os.Chdir(filepath.Dir(gateway.Socket)), nil)
+	client, err := quarry.New(quarry.Config{Socket: filepath.Base(gateway.Socket), RetryFor: timeout})
+	equal(t, os.Chdir(before), nil)
+
+	defer must(client, err).Close()
+	fails(t, errorOf(client.Objects("go-relative").Stat(ctx, "key")), quarry.ErrNotFound)
+}

@@ -1,9 +1,9 @@
 //! The connection of a block client. An engine starts even if the cluster is down, and connects in the background.
 
 use super::{BlockError, BlockOptions, guard::Guard, index::Index, lookup::Finder, uses::Uses};
-use crate::{CallError, Class, Client, CloseError, Cluster, Locality, with_deadline};
+use crate::{CallError, Class, Client, CloseError, Cluster, Locality, Tls, with_deadline};
 use parking_lot::Mutex;
-use std::{mem, sync::Arc, time::Duration};
+use std::{mem, path, sync::Arc, time::Duration};
 use tokio::time::{Instant, error::Elapsed, sleep, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -31,7 +31,14 @@ pub(super) struct Link {
 
 impl Link {
     /// Fails only for errors that waiting cannot cure.
-    pub(super) async fn open(cluster: Cluster, options: BlockOptions) -> Result<Self, BlockError> {
+    pub(super) async fn open(mut cluster: Cluster, options: BlockOptions) -> Result<Self, BlockError> {
+        // Each attempt reads the credentials again, and the process may change its working directory meanwhile.
+        if let Tls::Credentials(file) = &mut cluster.tls
+            && let Ok(absolute) = path::absolute(&*file)
+        {
+            *file = absolute;
+        }
+
         let state = match connect(&cluster, &options).await {
             Err(error) if !error.is_outage() => return Err(error),
             state => Arc::new(Mutex::new(state)),

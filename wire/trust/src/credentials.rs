@@ -154,7 +154,8 @@ impl Credentials {
         let revoked = Arc::default();
         let loaded = Arc::new(Loaded::read(path, cluster, root, &revoked)?);
         Ok(Self {
-            path: path.to_owned(),
+            // The process may change its working directory before the file is renewed.
+            path: std::path::absolute(path).unwrap_or_else(|_| path.to_owned()),
             cluster,
             root,
             state: Mutex::new(ReloadState { checked_at: Instant::now(), version, loaded, reload_error: None }),

@@ -2,7 +2,6 @@
 
 import os
 import threading
-from dataclasses import replace
 from typing import Any, Generic, TypeVar
 
 from .._native import Call, Client, connect
@@ -28,9 +27,7 @@ class Link:
 
     def __init__(self, settings: Settings, client: Client | None = None) -> None:
         # A worker may have another working directory.
-        cluster = settings.cluster if settings.cluster.startswith("quarry://") else os.path.abspath(settings.cluster)
-        credentials = os.path.abspath(settings.credentials) if settings.credentials else None
-        self._settings = replace(settings, cluster=cluster, credentials=credentials)
+        self._settings = settings.with_absolute_paths()
         self._clients = {os.getpid(): client} if client else {}
         self._closed = False
 

@@ -1,8 +1,9 @@
 """The settings of a connection."""
 
 import os
-from dataclasses import dataclass
-from typing import Any, TypeAlias, TypedDict, Unpack
+import re
+from dataclasses import dataclass, replace
+from typing import Any, Self, TypeAlias, TypedDict, Unpack
 
 from ..errors import ConfigurationError
 
@@ -40,6 +41,15 @@ class Settings:
     def __post_init__(self) -> None:
         if isinstance(self.timeout, str | None) or isinstance(self.window_bytes, str | float | None):
             raise TypeError("timeout must be a number of seconds, and window_bytes an integer")
+
+    def with_absolute_paths(self) -> Self:
+        """Returns settings that name the same files from any working directory."""
+        cluster, credentials = self.cluster, self.credentials
+        if "://" not in cluster:
+            cluster = os.path.abspath(cluster)
+        elif not credentials and (in_url := re.search("[?&]credentials=([^&]+)", cluster.strip())):
+            credentials = in_url[1]
+        return replace(self, cluster=cluster, credentials=os.path.abspath(credentials) if credentials else None)
 
 
 def resolve(cluster: Location | None, **options: Unpack[Options]) -> Settings:
