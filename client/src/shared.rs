@@ -13,7 +13,7 @@ use crate::{
     },
     limits::resources::Resources,
     read::{Reader, resolve::cache::Cache},
-    session::Session,
+    session::{Session, reports},
     write::Writer,
 };
 use parking_lot::Mutex;
@@ -53,6 +53,7 @@ impl Shared {
             [&read_window, &values].map(Arc::clone),
             &session,
         ));
+        tokio::spawn(reports::run(Arc::clone(&session)));
         tokio::spawn(monitor::run(Arc::clone(&session), Arc::clone(&endpoints)));
         tokio::spawn(rails::monitor::run(Arc::clone(&session), Arc::clone(&endpoints), rail_jobs));
         tokio::spawn(upkeep::close_idle(Arc::clone(&session), Arc::clone(&endpoints)));

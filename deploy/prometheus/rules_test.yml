@@ -188,8 +188,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, cluster: a, fault: no_data }
             exp_annotations:
-              summary: 8 paths to data nodes of a have the fault no_data
-              description: Clients avoid these nodes, and cannot read values that have no other copy.
+              summary: 8 paths to nodes of a have the fault no_data
+              description: Clients cannot read values that only such a data node holds, or use the groups that such a meta node leads.
               runbook_url: docs/operate/alerts.md#quarrypathfailed
 
   - name: a wrong clock alerts with its machine
@@ -206,7 +206,7 @@ tests:
           - exp_labels: { severity: warning, cluster: a, instance: m2, cause: clock }
             exp_annotations:
               summary: m2 has a fault of its clock
-              description: The node gives up its leaderships while the fault lasts.
+              description: The node gives up its leaderships while the fault lasts. A lack of space stops writes instead.
               runbook_url: docs/operate/alerts.md#quarrymetaimpaired
 
   - name: a failed rail and a bad disk tier alert

@@ -275,7 +275,7 @@ async fn mutated_control_requests_commit_nothing_unattested() {
     let _: v1::ListReply = expect_reply(&shard, "/quarry.v1.Control/List", &list).await;
     // No such data node exists, so no mutant degrades the cluster's health.
     let paths = vec![v1::FailedPath { node: 1 << 40, fault: v1::PathFault::NoData.into() }];
-    let report = v1::ReportPathsRequest { writer: writer.clone(), paths };
+    let report = v1::ReportPathsRequest { writer: writer.clone(), paths, ..Default::default() };
     send_mutants(&shard, "/quarry.v1.Control/ReportPaths", &report, &mut seed).await;
     let withdrawal = v1::ReportPathsRequest { paths: Vec::new(), ..report };
     let _: v1::ReportPathsReply = expect_reply(&shard, "/quarry.v1.Control/ReportPaths", &withdrawal).await;

@@ -1,9 +1,12 @@
 //! Ordinary faults of machines and networks, on real processes. Each may cost a failover, and must show in health.
 #![expect(clippy::unwrap_used, reason = "test helpers report failures by panicking")]
 
+mod clients;
+mod disks;
 mod logs;
 mod machines;
 mod names;
+mod panics;
 mod rails;
 
 use quarry_tests::{TestCluster, soon};

@@ -92,6 +92,10 @@ pub const VERSION_AHEAD_MAX: Duration = Duration::from_secs(600);
 pub const PATHS_PER_REPORT_MAX: usize = 256;
 /// How often a client repeats its report of failed paths.
 pub const PATH_REPORT_PERIOD: Duration = Duration::from_secs(5);
+/// Certificates that expire within this time get a warning. The alert `QuarryCertificateExpires` uses the same span.
+pub const EXPIRY_WARNING: Duration = Duration::from_secs(14 * 24 * 60 * 60);
+/// How often a client repeats a report that only says that its certificate expires soon.
+pub const EXPIRY_REPORT_PERIOD: Duration = Duration::from_secs(60);
 /// Longest fabric address, in bytes.
 pub const FABRIC_ADDRESS_BYTES_MAX: usize = 64;
 /// Longest name of a libfabric provider, in bytes.

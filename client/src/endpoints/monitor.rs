@@ -1,6 +1,5 @@
-//! The background task that probes suspect paths until they work, and reports the faulty ones to the meta nodes.
-//!
-//! A client without failures sends nothing. Reports only inform `raft-admin health` and a metric.
+//! The background task that probes suspect paths to data nodes until they work. `session/reports.rs` reports the faulty
+//! ones to the meta nodes.
 //!
 //! Each client runs one, which takes its suspects from `session/paths`. See `docs/internals/slow-nodes.md` for all
 //! rules about slow and failed nodes.
@@ -14,14 +13,10 @@ use crate::session::{
     paths::{Limits, Paths},
 };
 use futures::{StreamExt as _, stream::FuturesUnordered};
-use quarry_proto::v1::{self, PathFault};
-use quarry_wire::{
-    backoff::Backoff,
-    ids::NodeId,
-    limits::{PATH_REPORT_PERIOD, PATHS_PER_REPORT_MAX},
-};
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
-use tokio::time::{Instant, sleep, timeout};
+use quarry_proto::v1::PathFault;
+use quarry_wire::{backoff::Backoff, ids::NodeId};
+use std::{sync::Arc, time::Duration};
+use tokio::time::{Instant, sleep};
 
 /// The pauses between the probes of a broken path.
 const PROBE_PAUSES: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(1));
@@ -30,58 +25,15 @@ const DEFAULT_LIMIT_MIN: Duration = Duration::from_secs(1);
 const DEFAULT_LIMIT_MAX: Duration = Duration::from_secs(3);
 /// How often a broken path gets a new gRPC connection, and the directory is asked whether its node is still alive.
 const REVIEW_PERIOD: Duration = Duration::from_secs(4);
-/// How soon a fault is reported after it has lasted long enough, or has expired.
-const REPORT_DELAY_MAX: Duration = Duration::from_millis(500);
 const META_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a closing client tries to withdraw its report, which otherwise expires.
-const WITHDRAW_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Runs until the session closes. A broken path then stays broken, so that sealing does not wait for it.
 pub(crate) async fn run(session: Arc<Session>, endpoints: Arc<Endpoints>) {
     let prober = Prober::new(&session, &endpoints);
-    // This token is held while the meta nodes have a report, so that a close waits for its withdrawal.
-    let mut reported = None;
-    let report = async {
-        let mut changes = session.control.paths.changes();
-        let mut sent_faults = BTreeMap::new();
-        let mut sent_at = Instant::now();
-        loop {
-            changes.mark_unchanged();
-            let faults = session.control.paths.faults();
-            let may_change_with_time = faults.is_some();
-            let faults = faults.unwrap_or_default();
-            if faults != sent_faults || !faults.is_empty() && sent_at.elapsed() >= PATH_REPORT_PERIOD {
-                reported = Some(session.tasks.token());
-                send_report(&session, &faults, META_TIMEOUT).await;
-                if faults.is_empty() {
-                    drop(reported.take());
-                }
-                sent_faults = faults;
-                sent_at = Instant::now();
-            }
-            if may_change_with_time {
-                let _ = timeout(REPORT_DELAY_MAX, changes.changed()).await;
-            } else {
-                let _ = changes.changed().await;
-            }
-        }
-    };
     tokio::select! {
         () = session.closing() => {}
         () = probe_suspects(&session, &prober) => {}
-        () = report => {}
     }
-    drop(prober);
-    if reported.is_some() {
-        send_report(&session, &BTreeMap::new(), WITHDRAW_TIMEOUT).await;
-    }
-}
-
-async fn send_report(session: &Session, faults: &BTreeMap<NodeId, PathFault>, limit: Duration) {
-    let path = |(node, fault): (&NodeId, &PathFault)| v1::FailedPath { node: node.0, fault: (*fault).into() };
-    let paths = faults.iter().take(PATHS_PER_REPORT_MAX).map(path).collect();
-    let request = v1::ReportPathsRequest { writer: session.writer_bytes.clone(), paths };
-    session.control.report_paths(&request, Instant::now() + limit).await;
 }
 
 async fn probe_suspects(session: &Session, prober: &Prober<'_>) {

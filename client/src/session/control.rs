@@ -14,6 +14,7 @@ use crate::{
     error::CallError,
     session::{
         contacted::ContactedNodes,
+        meta_paths::MetaPaths,
         paths::{Paths, Traffic},
         request_ids,
         request_ids::{Attempts, Duplicate, IdStep},
@@ -80,6 +81,7 @@ pub(crate) struct Control {
     view: RwLock<View>,
     next_meta: AtomicUsize,
     pub(crate) paths: Paths,
+    pub(super) meta_paths: MetaPaths,
 }
 
 impl Control {
@@ -109,6 +111,7 @@ impl Control {
             applied_ms: Mutex::default(),
             next_meta,
             paths: Paths::default(),
+            meta_paths: MetaPaths::default(),
         })
     }
 
@@ -201,7 +204,22 @@ impl Control {
     async fn try_meta(&self, address: &str, call: &Encoded, deadline: Instant) -> Result<Bytes, Fault> {
         let link = self.channel(address, Expect::META)?;
         let until = deadline.min(Instant::now() + self.attempt);
-        self.send_once(address, call.method(), until, link.send(call, until, false)).await
+        let attempt = self.meta_paths.begin_attempt(address);
+        let result = self.send_once(address, call.method(), until, link.send(call, until, false)).await;
+        // A failed handshake counts as an answer: it shows a fault of the credentials, and none of the path.
+        if !matches!(result, Err(Fault::Transport(_) | Fault::TimedOut)) {
+            attempt.answered();
+        }
+        result
+    }
+
+    /// Sends a call that every meta node answers by itself, so that [`MetaPaths`] learns whether the path works.
+    pub(super) async fn probe_meta(&self, address: &str, deadline: Instant) {
+        let result = self.try_meta(address, &self.describe_call().into_encoded(), deadline).await;
+        if result.is_err() && self.meta_paths.is_failed(address) {
+            // TCP retransmits ever more rarely, so the old connection may stay silent long after the fault.
+            self.channels.forget(address);
+        }
     }
 
     /// One attempt at one data node, until `deadline`.

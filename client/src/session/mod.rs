@@ -5,7 +5,10 @@
 pub(crate) mod calls;
 pub(crate) mod contacted;
 pub(crate) mod control;
+mod expiry;
+mod meta_paths;
 pub(crate) mod paths;
+pub(crate) mod reports;
 pub(crate) mod request_ids;
 pub(crate) mod retry;
 pub(crate) mod view;

@@ -172,6 +172,11 @@ impl View {
         self.metas.addresses()
     }
 
+    /// The number of the meta node that has this address.
+    pub(crate) fn meta_at(&self, address: &str) -> Option<NodeId> {
+        self.metas.node_at(address)
+    }
+
     /// The known meta nodes, then the other `configured` addresses.
     pub(crate) fn candidates(&self, configured: &[String]) -> Vec<String> {
         self.metas.candidates(configured)

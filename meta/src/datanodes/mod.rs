@@ -6,6 +6,7 @@
 //! | `judge` | deciding which data nodes are dead, and whether this node is deaf (*No needless death*) |
 //! | `detector` | asking the other meta nodes, and acting on those decisions |
 //! | `paths` | reports of failed paths, and holders that must not be paired |
+//! | `client_reports` | the rest of a client's report: unreachable meta nodes, and expiring credentials |
 //! | `duplicates` | refusing a second process under one node number |
 //! | `disks` | refusing a node that runs without its disk |
 //! | `holders` | calls from a shard's leader |
@@ -14,6 +15,7 @@
 
 pub(crate) mod attestations;
 pub(crate) mod cache_disks;
+pub(crate) mod client_reports;
 pub(crate) mod detector;
 pub(crate) mod disks;
 pub(crate) mod duplicates;

@@ -21,7 +21,7 @@ use tokio::time::Instant;
 /// How long a report counts. Its sender repeats it, and two repetitions in a row may be lost.
 const REPORT_TTL: Duration = PATH_REPORT_PERIOD.saturating_mul(3);
 /// How many clients can have a report at once. The reports of further clients are ignored.
-const CLIENTS_MAX: usize = 4_096;
+pub(super) const CLIENTS_MAX: usize = 4_096;
 /// How many addresses of reporting clients a status names.
 const HOSTS_MAX: usize = 4;
 

@@ -1,7 +1,7 @@
 //! The known meta nodes.
 
 use quarry_proto::v1;
-use quarry_wire::ids::Generation;
+use quarry_wire::ids::{Generation, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The meta nodes of the newest known generation.
@@ -37,6 +37,11 @@ impl MetaMembers {
     /// The members' addresses, in node order.
     pub fn addresses(&self) -> impl ExactSizeIterator<Item = &str> {
         self.addresses.values().map(String::as_str)
+    }
+
+    /// The number of the member that has this address.
+    pub fn node_at(&self, address: &str) -> Option<NodeId> {
+        self.addresses.iter().find(|(_, known)| *known == address).map(|(node, _)| NodeId(*node))
     }
 
     /// Whether a retired member had this address.

@@ -211,7 +211,7 @@ impl Control for ControlService {
         self.gate
             .call(async {
                 caller.is_writer(convert::writer_id(&request.get_ref().writer)?, "ReportPaths")?;
-                paths::report(&self.groups, &self.liveness.paths, request.get_ref(), host)
+                paths::report(&self.groups, &self.liveness, &caller, request.get_ref(), host)
             })
             .await
     }

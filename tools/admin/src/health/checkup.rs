@@ -5,7 +5,7 @@
 
 use crate::{
     CallError, DIRECTORY, Health, ObjectCounts, State, durable, encryption, enforcement::Gap, leader_of, node_status,
-    reach, regions, replicas, replicas::Verdict,
+    reach, regions, replicas, replicas::Verdict, usage,
 };
 use quarry_client::{Clock as _, SystemClock};
 use quarry_proto::{refusal::Refusal, v1};
@@ -15,12 +15,9 @@ use quarry_wire::{ids::NodeId, region::RegionRecord, signed::Signed};
 use serde::Serialize;
 use std::{
     collections::{BTreeMap, BTreeSet},
-    time::{Duration, UNIX_EPOCH},
+    time::Duration,
 };
 use tokio::task::JoinSet;
-
-/// Certificates that expire within this time get a warning. The alert `QuarryCertificateExpires` uses the same span.
-const EXPIRY_WARNING_MS: u64 = 14 * 24 * 60 * 60 * 1_000;
 
 /// A data node as the directory knows it, and its own reply.
 type DataReply = (v1::DataNodeStatus, Result<v1::NodeStatusReply, CallError>);
@@ -59,6 +56,11 @@ impl Checkup {
         let leader = metas.iter().map(|(_, reply)| *reply).find(|reply| Some(NodeId(reply.node)) == leader);
         let data_nodes = leader.map_or(&[][..], |reply| &reply.data_nodes);
         checkup.warn("journal", durable::warnings(data_nodes));
+        if let Some(leader) = leader {
+            let footprints = usage::footprints(metas.iter().map(|(_, reply)| *reply));
+            checkup.warn("space", super::largest_users::warnings(leader, footprints));
+        }
+        checkup.warn("meta disk", metas.iter().filter_map(|(_, reply)| reply.disk_warning.clone()));
         checkup.warn("drain", data_nodes.iter().filter_map(drain_warning));
         if !metas.is_empty() && metas.iter().all(|(_, reply)| reply.upgrade_unfinished) {
             let entered = metas.iter().map(|(_, reply)| reply.state_version).max().unwrap_or(0);
@@ -87,6 +89,7 @@ impl Checkup {
             checkup.warn("disk tier", replies().filter_map(|it| super::disks::unknown_names(it, &all.namespaces)));
         }
         let now_ms = SystemClock.wall_ms();
+        checkup.expiring.extend(super::clients::expiring(now_ms, metas.iter().map(|(_, reply)| *reply)));
         for (address, reply) in metas {
             checkup.credentials(now_ms, &format!("meta node {} at {address}", reply.node), reply.credentials.as_ref());
         }
@@ -96,7 +99,8 @@ impl Checkup {
         checkup
     }
 
-    /// The warnings, each after its topic: `disk tier`, `drain`, `encryption`, `fabric.bind`, `fabric.rails`, `journal`, `origin` or `upgrade`.
+    /// The warnings, each after its topic: `disk tier`, `drain`, `encryption`, `fabric.bind`, `fabric.rails`, `journal`,
+    /// `meta disk`, `origin`, `space` or `upgrade`.
     pub fn warnings_by_topic(&self) -> impl Iterator<Item = (&'static str, &String)> {
         self.topics.iter().copied().zip(&self.warnings)
     }
@@ -116,10 +120,7 @@ impl Checkup {
             let problem = format!("{owner} keeps its old credentials and would not start again: {reload_error}");
             self.health.add(State::Degraded, problem);
         }
-        if expires_at_ms.saturating_sub(now_ms) < EXPIRY_WARNING_MS {
-            let date = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(*expires_at_ms));
-            self.expiring.push(format!("the certificate of {owner} expires at {date}"));
-        }
+        self.expiring.extend(super::clients::expiry_warning(now_ms, owner, *expires_at_ms));
     }
 
     /// Reports each node that accepts credentials which another node refuses. The meta nodes' list is not enough for
@@ -275,7 +276,7 @@ mod tests {
 
     #[test]
     fn the_expiry_warning_starts_14_days_ahead_and_keeps_the_state() {
-        let status = v1::CredentialsStatus { expires_at_ms: EXPIRY_WARNING_MS, ..Default::default() };
+        let status = v1::CredentialsStatus { expires_at_ms: 14 * 24 * 60 * 60 * 1_000, ..Default::default() };
         let mut checkup = healthy();
         checkup.credentials(0, "node 1", Some(&status));
         checkup.credentials(1, "a node of an older release", None);

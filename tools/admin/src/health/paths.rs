@@ -55,7 +55,7 @@ pub(super) fn failed_rails(node: &v1::NodeStatusReply) -> impl Iterator<Item = S
     missing.chain(failed)
 }
 
-fn seen_by_clients(path: &v1::FailedPathStatus) -> String {
+pub(super) fn seen_by_clients(path: &v1::FailedPathStatus) -> String {
     let mut clients = plural(path.clients, "client");
     if !path.hosts.is_empty() {
         let mut hosts = path.hosts.clone();

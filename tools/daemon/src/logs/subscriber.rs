@@ -19,8 +19,8 @@ use tracing_subscriber::{
 /// Default filter of daemons. openraft's lower levels are useful only to developers. Its `raft_inner` logs each request
 /// that meets a stopping group, although the caller gets that error too.
 pub const DAEMON: &str = "info,openraft=error,openraft::raft::raft_inner=off";
-/// Default filter of commands, which print their errors themselves.
-pub const COMMAND: &str = "off";
+/// Default filter of commands, which print their errors themselves. It passes the warning of expiring credentials.
+pub const COMMAND: &str = "off,quarry_client::session::expiry=warn";
 
 /// Installs the global subscriber; call it once. `default_filter` applies if `QUARRY_LOG` is unset.
 pub fn start(node: Option<NodeId>, default_filter: &str, chosen: Option<LogFormat>) -> Result<(), Failure> {

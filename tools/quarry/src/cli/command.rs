@@ -33,7 +33,7 @@ Environment:
   QUARRY_CONGESTION_CONTROL  TCP congestion control of the fabric, for example reno; by default the host's
   QUARRY_LIBFABRIC           host uses the host's libfabric instead of the one that a release brings
   QUARRY_LOG                 what is logged to stderr, for example info or quarry_meta=debug; without it
-                             daemons log info and commands nothing
+                             daemons log info, and commands only that their credentials expire
   QUARRY_LOG_FORMAT          text or json
   QUARRY_SECTION__KEY        sets section.key of the configuration of meta and datanode";
 
