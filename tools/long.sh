@@ -1,7 +1,7 @@
 # shellcheck shell=bash disable=SC2154 # tools/test sets cargo_test
 # The suites of `tools/test --long`, which sources this file. Unlike the gate, they load the host's libfabric.
 
-long_suites="programs libfabric abuse journal origins protocol costs verbs checkpoints overload losses engines s3 upgrade deploy bare dist"
+long_suites="programs libfabric abuse journal origins protocol costs verbs checkpoints overload soak losses engines s3 upgrade deploy bare dist"
 
 # The programs that a suite needs, beyond those that tools/setup installs.
 programs_of() {
@@ -10,6 +10,7 @@ programs_of() {
         origins | verbs | checkpoints | s3) echo micromamba ;;
         deploy) echo mmdebstrap kubectl podman runc iptables nsenter ;;
         overload) echo ip tc curl unshare ;;
+        soak) echo ip curl unshare nsenter mkfs.ext4 ;;
         bare) echo mmdebstrap ;;
         dist) echo micromamba mmdebstrap ;;
     esac
@@ -55,6 +56,7 @@ run_long() {
             step many-writers "${python[@]}" tools/bench/sweep.py --workloads save --loads 256 --callers 256 --object 8
             step training "${python[@]}" tools/bench/training.py
             ;;
+        soak) step soak env QUARRY_BIN="$target/debug" "$target/python/bin/python" tools/bench/soak.py --seed "${QUARRY_SEED:-1}" ;;
         losses) step losses tools/test-python --installed -s -o faulthandler_timeout=0 tests/losses/long_losses.py ;;
         engines)
             step model tools/test-python --installed --model

@@ -10,6 +10,7 @@ from fleet.figures import Call, Phase
 from fleet.network import Traffic
 from fleet.options import Options, Verb
 from fleet.trace import Request, ideal_lru
+from greed.figures import growth
 from overload.cell import Cell, Figures
 
 BLOCK = 1 << 20
@@ -59,3 +60,9 @@ def test_only_calls_of_values_may_fail_under_overload_and_the_rate_must_hold() -
     assert saves.faults(shed) == replace(puts, load=0.5).faults(shed) == ["failures"]
     assert puts.faults(shed) == []
     assert puts.faults(replace(shed, useful=0.3)) == ["rate"]
+
+
+def test_a_sawtooth_levels_off_but_a_leak_does_not_even_behind_the_peak_of_a_catch_up() -> None:
+    assert growth("memory", [[100 + at % 30] * 3 for at in range(100)]) is None
+    assert "highest" in growth("memory", [[100, 100, 50 + 3 * at] for at in range(100)])
+    assert "lowest" in growth("memory", [[500, 0, 0], *([50 + 3 * at] * 3 for at in range(100))])

@@ -37,7 +37,7 @@ class Disks:
         device, rate, is_v1 = self._device(), round(mib_s * MIB), CGROUPS_V1.is_dir()
         group = (CGROUPS_V1 if is_v1 else CGROUPS_V2) / f"{self.folder.name}-{pid}"
         group.mkdir()
-        cleanup.callback(_remove, group, pid)
+        cleanup.callback(remove_group, group)
 
         if is_v1:
             (group / "blkio.throttle.read_bps_device").write_text(f"{device} {rate}")
@@ -72,9 +72,11 @@ def _lock_code(pid: int) -> None:
             cleanup.enter_context(mmap.mmap(file.fileno(), 0, mmap.MAP_SHARED | MAP_LOCKED, mmap.PROT_READ))
 
 
-def _remove(group: Path, pid: int) -> None:
-    with suppress(ProcessLookupError):
-        os.kill(pid, signal.SIGKILL)
+def remove_group(group: Path) -> None:
+    """Kills the processes of a control group that this benchmark has created, and removes it."""
+    for pid in (group / "cgroup.procs").read_text().split():
+        with suppress(ProcessLookupError):
+            os.kill(int(pid), signal.SIGKILL)
 
     def try_to_remove() -> bool:
         # The group is busy until the process's last I/O has ended.
