@@ -333,13 +333,13 @@ pub enum PinError {
         found: Duration,
     },
     /// There are too many pins.
-    #[error("{resource} are limited to {limit}: release some, or try again in {retry_after:?}, when the next one ends")]
+    #[error("{resource} are limited to {limit}: release some, or try again in {retry_after:?}")]
     TooMany {
         /// The scope of the limit.
         resource: String,
-        /// The maximum number of pins.
+        /// The maximum number of pins, or of the bytes that they hold.
         limit: u64,
-        /// When the next pin expires, unless it is renewed.
+        /// When another attempt may succeed.
         retry_after: Duration,
     },
     /// The pin has expired, or the pinned memory was lost.

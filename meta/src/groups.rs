@@ -4,8 +4,8 @@
 
 use crate::{calls::refusals::not_bootstrapped, replica::hosted::Hosted, shard::HostedShard};
 use parking_lot::RwLock;
-use quarry_meta_state::{Directory, Shard, lending::LentTo};
-use quarry_proto::{cause::Cause, refusal::Refusal, v1};
+use quarry_meta_state::{Directory, lending::LentTo};
+use quarry_proto::{cause::Cause, refusal::Refusal};
 use quarry_wire::{
     ids::{FeedNumber, NodeId, ShardId},
     keyring::Keyring,
@@ -58,16 +58,6 @@ impl Groups {
     /// The data nodes that have registered a region, including dead ones.
     pub(crate) fn data_nodes(&self) -> BTreeSet<NodeId> {
         self.directory.read(|directory| directory.data_nodes().collect())
-    }
-
-    /// The counts of each namespace, with its memory in the shards that this node leads. Also updates their gauges.
-    pub(crate) fn namespace_uses(&self) -> Vec<v1::NamespaceUse> {
-        let used = |state: &Shard| -> Vec<(String, u64)> {
-            state.used_bytes().filter_map(|(id, bytes)| Some((state.namespace(id)?.name.clone(), bytes))).collect()
-        };
-        let led = self.shards.iter().filter(|shard| shard.hosted.leads().is_ok());
-        let used = led.flat_map(|shard| shard.hosted.read(used));
-        self.shards.first().map_or_else(Vec::new, |shard| shard.measure_namespaces(used))
     }
 
     /// The keyring of the local directory replica.

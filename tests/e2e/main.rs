@@ -20,6 +20,7 @@ mod limited;
 mod members;
 mod moves;
 mod namespaces;
+mod neighbours;
 mod observe;
 mod operators;
 mod pins;

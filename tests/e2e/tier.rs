@@ -81,6 +81,7 @@ async fn retiring_a_node_asks_about_its_disk_and_can_move_it() {
     wait_for_disk(&cluster, 20).await;
     restart_in_order(&mut cluster).await;
     wait_for_listed(&cluster, 0, "used_bytes", 20_000_000).await;
+    assert_eq!(metric(&cluster, "quarry_meta_namespace_disk_tier_bytes", &[]).await, 20e6);
     assert_return(&values, 0..2, 1_000_000).await;
     cluster.raft_admin(&["node", "drain", "102", "--undo"]).await.expect_success();
 

@@ -1,14 +1,11 @@
 //! What each namespace gets from the cache: lookups, hits, stored and evicted bytes, and the age of victims.
 //!
-//! A node counts while it leads a shard. The counts go to the exporter and into `Status`. An exporter never drops a
-//! series, so only the first [`NAMED_MAX`] names have their own.
+//! A node counts while it leads a shard. The counts go into `Status`, and `namespace_series.rs` exports them. At most
+//! [`NAMED_MAX`] namespaces have their own, which bounds the number of series. A deleted one frees its place.
 
-use ::metrics::{
-    Gauge, Histogram, Unit, counter, describe_counter, describe_gauge, describe_histogram, gauge, histogram,
-};
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use quarry_proto::v1;
-use quarry_wire::units::millis;
+use quarry_wire::{ids::NamespaceId, units::millis};
 use std::{
     collections::BTreeMap,
     sync::{
@@ -18,137 +15,102 @@ use std::{
     time::Duration,
 };
 
-const LOOKUPS: &str = "quarry_meta_namespace_lookups_total";
-const HITS: &str = "quarry_meta_namespace_hits_total";
-const FOUND: &str = "quarry_meta_namespace_values_found_total";
-const LIMITED: &str = "quarry_meta_namespace_limited_lookups_total";
-const STORED_BYTES: &str = "quarry_meta_namespace_stored_bytes_total";
-const EVICTED_BYTES: &str = "quarry_meta_namespace_evicted_bytes_total";
-const VICTIM_AGE: &str = "quarry_meta_namespace_victim_age_seconds";
-const USED_BYTES: &str = "quarry_meta_namespace_used_bytes";
-
 const NAMED_MAX: usize = 64;
 /// The label of all further namespaces. It is not a valid name.
 const OTHER: &str = "(other)";
-
-pub(super) fn describe() {
-    describe_counter!(
-        LOOKUPS,
-        Unit::Count,
-        "Blocks that engines looked up in a cache namespace, and keys that other clients resolved or pinned there."
-    );
-    describe_counter!(HITS, Unit::Count, "Those of the lookups that found their block or value.");
-    describe_counter!(
-        FOUND,
-        Unit::Count,
-        "Values that calls found while a disk tier held any, by tier: memory, disk, late (on disk, but not loaded in time)."
-    );
-    describe_counter!(LIMITED, Unit::Count, "Calls of lookups that the limits of pins cut short.");
-    describe_counter!(STORED_BYTES, Unit::Bytes, "Memory of the committed values, all copies counted.");
-    describe_counter!(EVICTED_BYTES, Unit::Bytes, "Memory that eviction took from the namespace, all copies counted.");
-    describe_histogram!(VICTIM_AGE, Unit::Seconds, "Time between the last use of a slab and its eviction.");
-    describe_gauge!(
-        USED_BYTES,
-        Unit::Bytes,
-        "Granted, committed and pinned memory of the namespace, in the shards that this node leads."
-    );
-}
+/// Upper bounds of the buckets of the ages of victims.
+pub(super) const AGE_SECONDS: [u64; 7] = [3, 10, 60, 300, 1800, 7200, 86400];
 
 /// The meters of all namespaces.
-pub(crate) struct Namespaces(RwLock<BTreeMap<String, Arc<Meters>>>);
-
-/// The meters of one namespace.
-pub(crate) struct Meters {
-    name: String,
-    lookups: Counter,
-    hits: Counter,
-    /// In memory, on disk, and late.
-    found: [::metrics::Counter; 3],
-    pub(crate) limited: Counter,
-    pub(crate) stored_bytes: Counter,
-    evicted_bytes: Counter,
-    victims: AtomicU64,
-    victim_age_ms: AtomicU64,
-    victim_age: Histogram,
-    used_bytes: Gauge,
+#[derive(Default)]
+pub(crate) struct Namespaces {
+    named: RwLock<BTreeMap<NamespaceId, Arc<Meters>>>,
+    other: Arc<Meters>,
 }
 
-/// An exported counter that can be read.
-pub(crate) struct Counter(AtomicU64, ::metrics::Counter);
+/// The meters of one namespace.
+#[derive(Default)]
+pub(crate) struct Meters {
+    pub(super) lookups: Counter,
+    pub(super) hits: Counter,
+    /// In memory, on disk, and late.
+    pub(super) found: [Counter; 3],
+    pub(crate) limited: Counter,
+    pub(crate) stored_bytes: Counter,
+    pub(super) evicted_bytes: Counter,
+    pub(super) victims: Mutex<Victims>,
+}
+
+/// A histogram of the times between the last use of a slab and its eviction.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Victims {
+    pub(super) count: u64,
+    pub(super) age_sum: Duration,
+    /// The victims that were at most as old as each of [`AGE_SECONDS`].
+    pub(super) buckets: [u64; AGE_SECONDS.len()],
+}
+
+#[derive(Default)]
+pub(crate) struct Counter(AtomicU64);
+
+/// The meters behind one label, and the memory of the namespaces that share them.
+pub(crate) struct Labelled {
+    pub(super) name: String,
+    pub(super) meters: Arc<Meters>,
+    used_bytes: u64,
+}
 
 impl Counter {
     pub(crate) fn add(&self, count: u64) {
         self.0.fetch_add(count, Ordering::Relaxed);
-        self.1.increment(count);
     }
 
-    fn read(&self) -> u64 {
+    pub(super) fn read(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 }
 
-impl Default for Namespaces {
-    fn default() -> Self {
-        Self(RwLock::new(BTreeMap::from([(OTHER.to_owned(), Arc::new(Meters::new(OTHER)))])))
-    }
-}
-
 impl Namespaces {
-    pub(crate) fn of(&self, name: &str) -> Arc<Meters> {
-        let find = |all: &BTreeMap<String, Arc<Meters>>| match all.get(name) {
-            None if all.len() > NAMED_MAX => all.get(OTHER).cloned(),
-            named => named.cloned(),
+    pub(crate) fn of(&self, namespace: NamespaceId) -> Arc<Meters> {
+        let find = |named: &BTreeMap<NamespaceId, Arc<Meters>>| match named.get(&namespace) {
+            None if named.len() >= NAMED_MAX => Some(Arc::clone(&self.other)),
+            own => own.cloned(),
         };
-        if let Some(meters) = find(&self.0.read()) {
+        if let Some(meters) = find(&self.named.read()) {
             return meters;
         }
-        let mut all = self.0.write();
-        find(&all)
-            .unwrap_or_else(|| Arc::clone(all.entry(name.to_owned()).or_insert_with(|| Arc::new(Meters::new(name)))))
+        let mut named = self.named.write();
+        find(&named).unwrap_or_else(|| Arc::clone(named.entry(namespace).or_default()))
     }
 
-    /// Sets the gauges from the `used` bytes by name, and returns the counts of every namespace that has any.
-    #[expect(clippy::cast_precision_loss, reason = "gauges are floating point; bytes stay far below 2^53")]
-    pub(crate) fn measure(&self, used: impl IntoIterator<Item = (String, u64)>) -> Vec<v1::NamespaceUse> {
-        let mut totals: BTreeMap<String, u64> = BTreeMap::new();
-        for (name, bytes) in used {
-            *totals.entry(self.of(&name).name.clone()).or_default() += bytes;
-        }
-        let read = |meters: &Arc<Meters>| {
-            let used_bytes = totals.get(&meters.name).copied().unwrap_or(0);
-            meters.used_bytes.set(used_bytes as f64);
-            let counts = meters.counts(used_bytes);
-            if counts == v1::NamespaceUse::default() {
-                return None;
+    pub(crate) fn forget(&self, is_deleted: impl Fn(NamespaceId) -> bool) {
+        self.named.write().retain(|namespace, _| !is_deleted(*namespace));
+    }
+
+    /// The meters of those `namespaces` that have any counts or memory, and last the shared ones.
+    pub(crate) fn labelled(&self, namespaces: &BTreeMap<NamespaceId, v1::Footprint>) -> Vec<Labelled> {
+        let mut all = Vec::new();
+        let mut other = Labelled { name: OTHER.to_owned(), meters: Arc::clone(&self.other), used_bytes: 0 };
+        for (namespace, footprint) in namespaces {
+            let used_bytes = footprint.memory_bytes;
+            if used_bytes == 0 && !self.named.read().contains_key(namespace) {
+                continue;
             }
-            Some(v1::NamespaceUse { name: meters.name.clone(), ..counts })
-        };
-        self.0.read().values().filter_map(read).collect()
+            let meters = self.of(*namespace);
+            if Arc::ptr_eq(&meters, &self.other) {
+                other.used_bytes += used_bytes;
+            } else {
+                all.push(Labelled { name: footprint.name.clone(), meters, used_bytes });
+            }
+        }
+        all.push(other);
+        all
     }
 }
 
 impl Meters {
     pub(crate) fn found_by_tier(&self, memory: usize, disk: usize, late: usize) {
-        self.found.iter().zip([memory, disk, late]).for_each(|(counter, count)| counter.increment(count as u64));
-    }
-
-    fn new(name: &str) -> Self {
-        let labels = [("namespace", name.to_owned())];
-        let counter = |metric: &'static str| Counter(AtomicU64::new(0), counter!(metric, &labels));
-        Self {
-            name: name.to_owned(),
-            lookups: counter(LOOKUPS),
-            hits: counter(HITS),
-            found: ["memory", "disk", "late"]
-                .map(|tier| counter!(FOUND, "namespace" => name.to_owned(), "tier" => tier)),
-            limited: counter(LIMITED),
-            stored_bytes: counter(STORED_BYTES),
-            evicted_bytes: counter(EVICTED_BYTES),
-            victims: AtomicU64::new(0),
-            victim_age_ms: AtomicU64::new(0),
-            victim_age: histogram!(VICTIM_AGE, &labels),
-            used_bytes: gauge!(USED_BYTES, &labels),
-        }
+        self.found.iter().zip([memory, disk, late]).for_each(|(counter, count)| counter.add(count as u64));
     }
 
     pub(crate) fn looked_up(&self, lookups: u64, hits: u64) {
@@ -159,23 +121,34 @@ impl Meters {
     /// Counts one victim, which was last used `age` ago.
     pub(crate) fn evicted(&self, bytes: u64, age: Duration) {
         self.evicted_bytes.add(bytes);
-        self.victims.fetch_add(1, Ordering::Relaxed);
-        self.victim_age_ms.fetch_add(millis(age), Ordering::Relaxed);
-        self.victim_age.record(age);
+        let mut victims = self.victims.lock();
+        victims.count += 1;
+        victims.age_sum += age;
+        for (bucket, seconds) in victims.buckets.iter_mut().zip(AGE_SECONDS) {
+            if age <= Duration::from_secs(seconds) {
+                *bucket += 1;
+            }
+        }
     }
+}
 
-    fn counts(&self, used_bytes: u64) -> v1::NamespaceUse {
-        v1::NamespaceUse {
+impl Labelled {
+    /// The counts for a status reply, or `None` if all are zero.
+    pub(crate) fn into_counts(self) -> Option<v1::NamespaceUse> {
+        let Self { name, meters, used_bytes } = self;
+        let victims = *meters.victims.lock();
+        let counts = v1::NamespaceUse {
             name: String::new(),
             used_bytes,
-            lookups: self.lookups.read(),
-            hits: self.hits.read(),
-            limited_lookups: self.limited.read(),
-            stored_bytes: self.stored_bytes.read(),
-            evicted_bytes: self.evicted_bytes.read(),
-            victims: self.victims.load(Ordering::Relaxed),
-            victim_age_ms: self.victim_age_ms.load(Ordering::Relaxed),
-        }
+            lookups: meters.lookups.read(),
+            hits: meters.hits.read(),
+            limited_lookups: meters.limited.read(),
+            stored_bytes: meters.stored_bytes.read(),
+            evicted_bytes: meters.evicted_bytes.read(),
+            victims: victims.count,
+            victim_age_ms: millis(victims.age_sum),
+        };
+        if counts == v1::NamespaceUse::default() { None } else { Some(v1::NamespaceUse { name, ..counts }) }
     }
 }
 
@@ -184,12 +157,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn namespaces_beyond_the_limit_share_one_series() {
+    fn namespaces_beyond_the_limit_share_one_series_until_a_delete_frees_a_place() {
         let namespaces = Namespaces::default();
-        let names = || (0..NAMED_MAX + 10).map(|number| number.to_string());
-        names().for_each(|name| namespaces.of(&name).looked_up(2, 1));
-        let counts = namespaces.measure(names().map(|name| (name, 100)));
-        let row = |index: usize| (&*counts[index].name, counts[index].hits, counts[index].used_bytes);
-        assert_eq!((counts.len(), row(0), row(1)), (NAMED_MAX + 1, (OTHER, 10, 1_000), ("0", 1, 100)));
+        let footprint = |id: u32| v1::Footprint { name: id.to_string(), memory_bytes: 100, ..Default::default() };
+        let mut all = BTreeMap::from_iter((0..).take(NAMED_MAX + 10).map(|id| (NamespaceId(id), footprint(id))));
+        all.keys().for_each(|id| namespaces.of(*id).looked_up(2, 1));
+        let row = |all: &BTreeMap<NamespaceId, v1::Footprint>, name: &str| {
+            let counts = namespaces.labelled(all).into_iter().find(|it| it.name == name)?.into_counts()?;
+            Some((counts.hits, counts.used_bytes))
+        };
+        assert_eq!(["0", "64", OTHER].map(|name| row(&all, name)), [Some((1, 100)), None, Some((10, 1_000))]);
+
+        all.remove(&NamespaceId(0));
+        namespaces.forget(|id| !all.contains_key(&id));
+        assert_eq!(["0", "64", OTHER].map(|name| row(&all, name)), [None, Some((0, 100)), Some((10, 900))]);
     }
 }

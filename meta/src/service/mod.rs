@@ -9,6 +9,7 @@
 //! | `objects` | sessions, manifests and tombstones |
 //! | `registry` | regions, heartbeats, damage reports and key rotation |
 //! | `names` | the names of namespaces, for limited clients |
+//! | `usage` | what each namespace occupies, for status replies and metrics |
 //! | `messages`, `validate` | conversions and checks that the handlers share |
 
 mod admin;
@@ -20,6 +21,7 @@ mod namespaces;
 mod objects;
 mod registry;
 pub(crate) mod status;
+pub(crate) mod usage;
 mod validate;
 
 pub(crate) use admin::AdminService;

@@ -3,7 +3,7 @@
 //! The handlers of grants and reads, and the load tasks, report here. The task in `space/eviction.rs` takes the reports
 //! at the start of each round. A *shortage* is a slot that could not be granted, for lack of memory or quota.
 
-use crate::shard::recent::RecentLeases;
+use crate::shard::{pin_limit::PinLimit, recent::RecentLeases};
 use parking_lot::Mutex;
 use quarry_meta_state::shard::{Pace, Shortage};
 use quarry_wire::{grant::Grant, limits::LEASE_MAX, units::LogTime};
@@ -22,6 +22,7 @@ const RATE_WINDOW_MS: u64 = 500;
 #[derive(Default)]
 pub(crate) struct Eviction {
     pub(crate) leased_values: RecentLeases,
+    pub(crate) pin_limit: PinLimit,
     shortages: Mutex<Shortages>,
     granted: Mutex<Rate>,
     /// The most bytes that one put or load has lacked since the last round.
@@ -50,6 +51,7 @@ impl Eviction {
     /// Reports a failed allocation and wakes the eviction task.
     pub(crate) fn report_memory_shortage(&self, shortage: Shortage) {
         self.shortages.lock().memory.insert(shortage);
+        self.pin_limit.record_shortage(shortage.namespace);
         self.request_round();
     }
 

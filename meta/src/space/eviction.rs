@@ -228,6 +228,9 @@ impl Evictor {
         // Home sets use the age of each node's victims. Those evicted for a quota say nothing about a node's memory.
         let slabs = victims.iter().filter_map(|victim| Some((state.grant_of(victim.grant)?, victim.last_used)));
         let for_memory = slabs.filter(|(grant, _)| !recent.at_quota.contains_key(&grant.namespace));
+        for (grant, _) in for_memory.clone() {
+            shard.eviction.pin_limit.record_shortage(grant.namespace);
+        }
         let uses = for_memory.flat_map(|(grant, used)| grant.holders.iter().map(move |it| (it.region.node, used)));
         shard.homes.record_victims(uses);
         // While the copy exists, apply must copy whatever it changes.

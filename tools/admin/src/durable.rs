@@ -136,11 +136,10 @@ pub fn warnings(nodes: &[v1::DataNodeStatus]) -> Vec<String> {
         if it.state() == State::Slow {
             warnings.push(format!("{journal} is slow: move other workloads off its disk"));
         }
-        let room = it.free_bytes.saturating_add(it.reserved_bytes);
-        if it.state() != State::Failed && room < it.capacity_bytes / 100 * ROOM_PERCENT_MIN {
+        if is_nearly_full(it) {
             warnings.push(format!(
                 "{journal} has {} left: raise journal.size, free its file system or add data nodes",
-                size(room)
+                size(room(it))
             ));
         }
         if it.damaged > 0 {
@@ -151,8 +150,16 @@ pub fn warnings(nodes: &[v1::DataNodeStatus]) -> Vec<String> {
     warnings
 }
 
+pub(crate) fn is_nearly_full(journal: &v1::JournalStatus) -> bool {
+    journal.state() != State::Failed && room(journal) < journal.capacity_bytes / 100 * ROOM_PERCENT_MIN
+}
+
+const fn room(journal: &v1::JournalStatus) -> u64 {
+    journal.free_bytes.saturating_add(journal.reserved_bytes)
+}
+
 /// The journals of the live nodes that still belong to the cluster.
-fn journals(nodes: &[v1::DataNodeStatus]) -> impl Iterator<Item = (u64, &v1::JournalStatus)> {
+pub(crate) fn journals(nodes: &[v1::DataNodeStatus]) -> impl Iterator<Item = (u64, &v1::JournalStatus)> {
     let in_use = nodes.iter().filter(|it| it.alive && it.standing() != v1::Standing::Decommissioned);
     in_use.filter_map(|it| Some((it.node, it.journal.as_ref()?)))
 }

@@ -24,6 +24,7 @@ pub mod replicas;
 pub mod revocations;
 pub mod scrape;
 mod status;
+pub mod usage;
 
 pub use bootstrap::bootstrap;
 pub use call::{ADMINISTRATOR, CallError, check_permitted, no_reply_failure, require_reply};

@@ -130,10 +130,14 @@ struct AdminState {
 impl AdminState {
     /// Refreshes and renders all metrics.
     fn metrics(&self) -> String {
+        let mut of_namespaces = String::new();
         if let Stage::Running(probe) = &*self.stage.read() {
             probe.record_metrics();
+            if let Probe::Meta(probe, _) = probe {
+                of_namespaces = probe.namespace_metrics();
+            }
         }
-        self.exporter.render(self.ready().is_ok())
+        self.exporter.render(self.ready().is_ok()) + &of_namespaces
     }
     /// Renders the JSON body of `/status`.
     fn page(&self) -> String {

@@ -37,8 +37,6 @@ const SECONDS: [f64; 20] = [
 ];
 /// Upper bounds of the buckets of counts.
 const COUNTS: [f64; 8] = [1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0];
-/// Upper bounds of the buckets of the ages of victims, in seconds.
-const AGES: [f64; 7] = [3.0, 10.0, 60.0, 300.0, 1800.0, 7200.0, 86400.0];
 
 /// The type of a metric.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -142,7 +140,6 @@ impl Exporter {
 fn builder() -> Result<PrometheusBuilder, BuildError> {
     PrometheusBuilder::new()
         .set_buckets_for_metric(Matcher::Suffix("_seconds".to_owned()), &SECONDS)?
-        .set_buckets_for_metric(Matcher::Full("quarry_meta_namespace_victim_age_seconds".to_owned()), &AGES)?
         .set_buckets_for_metric(Matcher::Suffix("_commands".to_owned()), &COUNTS)
 }
 
@@ -178,7 +175,7 @@ fn record_usage(data_dir: &Path) {
 }
 
 /// Parses the resident bytes from `/proc/self/status`, which reports KiB.
-fn resident(status: &str) -> Option<u64> {
+pub(crate) fn resident(status: &str) -> Option<u64> {
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
     Some(line.split_whitespace().next()?.parse::<u64>().ok()? * 1_024)
 }

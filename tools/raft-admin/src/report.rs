@@ -96,6 +96,7 @@ fn of_space(it: &v1::SpaceStatus) -> Value {
         "total_bytes": it.total_bytes,
         "grants": it.grants,
         "pins": it.pins,
+        "held_by_pins_bytes": it.held_by_pins_bytes,
         "keys": it.keys,
         "short_values": it.short_values,
     })
@@ -197,6 +198,7 @@ pub(crate) fn text(metas: &[String], answers: &[Answer]) -> String {
         "quarantined",
         "grants",
         "pins",
+        "held by pins",
         "keys",
         "short",
     ]);
@@ -215,6 +217,7 @@ pub(crate) fn text(metas: &[String], answers: &[Answer]) -> String {
                 mib(it.resting_bytes),
                 it.grants.to_string(),
                 it.pins.to_string(),
+                mib(it.held_by_pins_bytes),
                 it.keys.to_string(),
                 it.short_values.to_string(),
             ]);

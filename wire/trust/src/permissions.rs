@@ -93,9 +93,10 @@ const CALLS: &[(&str, &[Role])] = &[
     ("/quarry.v1.Objects/BeginPart", &[Writer]),
     ("/quarry.v1.Objects/EndPart", &[Writer]),
     ("/quarry.v1.Objects/CompleteMultipart", &[Writer]),
-    ("/quarry.v1.Objects/AbortMultipart", &[Writer]),
+    // An administrator ends abandoned uploads, which take journal space from all namespaces.
+    ("/quarry.v1.Objects/AbortMultipart", &[Writer, Admin]),
     ("/quarry.v1.Objects/ListParts", &[Reader, Writer]),
-    ("/quarry.v1.Objects/ListMultiparts", &[Reader, Writer]),
+    ("/quarry.v1.Objects/ListMultiparts", &[Reader, Writer, Admin]),
     ("/quarry.v1.Objects/ReadPartTable", &[Reader, Writer]),
     ("/quarry.v1.Objects/NameObjects", &[Writer]),
     ("/quarry.v1.Objects/ListNamed", &[Reader, Writer]),

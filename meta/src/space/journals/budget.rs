@@ -4,7 +4,7 @@
 //! A [`Budget`] here is the room in bytes under one [`Constraint`]. It is divided into places, such as journals, and
 //! the copies of a page must go to different places.
 
-use super::admission::{JOURNALS, UNUPLOADED};
+use super::admission::{JOURNALS, UNUPLOADED, unuploaded_share};
 use crate::replica::grants::QUOTA;
 use quarry_proto::{refusal::Refusal, v1};
 use quarry_wire::{object::PAGE_PAYLOAD_BYTES, page::RECORD_OVERHEAD_BYTES};
@@ -89,6 +89,12 @@ pub(crate) fn check_fits(budgets: &[Budget], namespace: &str, length: u64) -> Re
     let needed_bytes = length;
     let free_bytes = most;
     Err(Refusal::NoSpace(v1::NoSpace { resource, retry_after_ms: 0, needed_bytes, free_bytes, terminal: true }))
+}
+
+/// Whether `used_bytes` of pages that await an upload leave less than a tenth of their share, or less than a page.
+pub(crate) fn is_unuploaded_share_full(journal: &v1::JournalStatus, percent: u8, used_bytes: u64) -> bool {
+    let share = unuploaded_share(journal, percent);
+    used_bytes > 0 && share.saturating_sub(used_bytes) < PAGE_COST.max(share / 10)
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ mod reports;
 mod reservations;
 
 pub(crate) use admission::{Admission, Candidates, unuploaded_share};
-pub(crate) use budget::check_fits;
+pub(crate) use budget::{check_fits, is_unuploaded_share_full};
 pub(crate) use pressure::Shortfalls;
 pub(crate) use reports::Journals;
 pub(crate) use reservations::{Outlook, Put, Reservations, Verdict};

@@ -17,7 +17,7 @@ use super::{Resolved, Shard, SlotRef, ValueKey, ValueRef, pins::is_valid_duratio
 use quarry_wire::{
     ids::{NamespaceId, Ordinal, PinId, SlotIndex, WriterId},
     key::Key,
-    limits::{KEYS_PER_CALL_MAX, LOOKUP_MEMORY_PERCENT, PINNED_SLOTS_MAX, SLOTS_PER_SLAB_MAX},
+    limits::{KEYS_PER_CALL_MAX, PINNED_SLOTS_MAX, SLOTS_PER_SLAB_MAX},
 };
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeSet, time::Duration};
@@ -126,13 +126,12 @@ impl Shard {
         if !self.has_room_for_pin(owner) {
             return 0;
         }
-        // The even share is the size of all live regions divided by the number of shards.
-        let share = self.memory.even_share(self.settings.shards) / 100 * LOOKUP_MEMORY_PERCENT;
-        let mut bytes_left = share.saturating_sub(self.pins.totals.slab_bytes);
+        // All runs are of one namespace. If their slabs are gone, they need no bytes.
+        let slab = runs.iter().find_map(|run| self.slabs.get(&run.slab));
+        let mut bytes_left = slab.map_or(0, |slab| self.pin_share(slab.grant.namespace).left_bytes());
         // Lookups get half of the pinned slots. The rest is for pins by key (`pins.rs`), which cannot take only a
         // prefix.
-        let mut slots_left =
-            (PINNED_SLOTS_MAX / 2).saturating_sub(self.pins.totals.slots).min(KEYS_PER_CALL_MAX as u64);
+        let mut slots_left = (PINNED_SLOTS_MAX / 2).saturating_sub(self.pins.slots).min(KEYS_PER_CALL_MAX as u64);
         let mut counted = BTreeSet::new();
         for (admitted, run) in runs.iter().enumerate() {
             let slots = u64::from(run.count);

@@ -2,10 +2,10 @@
 //!
 //! The commands in `pins.rs` and `pin_runs.rs` change the table. Eviction, moves and drains ask it which values must stay.
 
-use super::ValueRef;
+use super::{ValueRef, namespace_totals::NamespaceTotals};
 use crate::{cow_arc::CowArc, ordered::Map};
 use quarry_wire::{
-    ids::{Generation, Ordinal, PinId, SlotIndex, WriterId},
+    ids::{Generation, NamespaceId, Ordinal, PinId, SlotIndex, WriterId},
     units::LogTime,
 };
 use serde::{Deserialize, Serialize};
@@ -22,15 +22,6 @@ pub(super) struct Pin {
     pub(super) values: Vec<ValueRef>,
 }
 
-/// What all pins of a shard hold together.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(super) struct PinTotals {
-    /// Each slot counts once per pin.
-    pub(super) slots: u64,
-    /// The occupied bytes of the slabs that have a pin.
-    pub(super) slab_bytes: u64,
-}
-
 /// The pins of a shard. Snapshots store the first two fields, in this order.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Pins {
@@ -41,9 +32,12 @@ pub(super) struct Pins {
     per_value: Map<ValueRef, u32>,
     #[serde(skip)]
     per_owner: BTreeMap<WriterId, u32>,
-    /// The shard updates `slab_bytes`, because the table does not know the sizes of slabs.
+    /// The pinned slots. Each counts once per pin.
     #[serde(skip)]
-    pub(super) totals: PinTotals,
+    pub(super) slots: u64,
+    /// The occupied bytes of the slabs that have a pin. The shard updates them, because the table does not know the slabs.
+    #[serde(skip)]
+    pub(super) slab_bytes: NamespaceTotals,
 }
 
 impl Pins {
@@ -57,7 +51,7 @@ impl Pins {
     }
 
     fn count(&mut self, pin: &Pin) {
-        self.totals.slots += pin.values.len() as u64;
+        self.slots += pin.values.len() as u64;
         for value in &pin.values {
             *self.per_value.or_default(*value) += 1;
         }
@@ -72,7 +66,7 @@ impl Pins {
         if *owned == 0 {
             self.per_owner.remove(&pin.owner);
         }
-        self.totals.slots -= pin.values.len() as u64;
+        self.slots -= pin.values.len() as u64;
         pin
     }
 
@@ -113,13 +107,13 @@ impl Pins {
     }
 
     /// The same pins, with the counts that a snapshot omits computed anew.
-    pub(super) fn recounted(&self, occupied_bytes: impl Fn(Ordinal) -> u64) -> Self {
+    pub(super) fn recounted(&self, occupied: impl Fn(Ordinal) -> Option<(NamespaceId, u64)>) -> Self {
         let mut pins = Self { last: self.last, by_id: self.by_id.clone(), ..Self::default() };
         for pin in self.by_id.values() {
             pins.count(pin);
         }
         let slabs: BTreeSet<Ordinal> = pins.per_value.keys().map(|value| value.grant()).collect();
-        pins.totals.slab_bytes = slabs.into_iter().map(occupied_bytes).sum();
+        pins.slab_bytes = slabs.into_iter().filter_map(occupied).collect();
         pins
     }
 }

@@ -6,7 +6,7 @@ use quarry_meta_state::{
     shard::{KeepPins, Mode, PinRefusal, PinRuns, PinnedRuns, ShardCommand, ShardOutcome, SlotRef, SlotRun},
 };
 use quarry_wire::{
-    ids::PinId,
+    ids::{NamespaceId, PinId},
     limits::{LOOKUP_MEMORY_PERCENT, PINS_PER_OWNER_MAX},
     units::LogTime,
 };
@@ -85,6 +85,26 @@ fn lookups_lock_only_their_share_of_the_memory_and_get_the_leading_runs() {
     let next = pin(&mut bench, 1, &places[fit..], &[first.pin.unwrap()]);
     assert_eq!(next.runs as usize, places.len() - fit, "the release comes first");
     bench.drain();
+}
+
+#[test]
+fn sparse_pins_hold_whole_slabs_and_leave_a_neighbour_a_share_of_the_rest() {
+    let mut bench = Bench::new(1);
+    let places = Vec::from_iter((0..23).map(|it| slab(&mut bench, &it.to_string(), 8)[0]));
+    let held = 23 * 8 * u64::from(SLOT);
+    pin(&mut bench, 1, &places, &[]);
+    assert_eq!(Vec::from_iter(bench.shard.held_by_pins()), [(SPACE, held)]);
+
+    let share_of = |bytes: u64| bytes / 100 * LOOKUP_MEMORY_PERCENT;
+    let left = |bench: &Bench| [SPACE, NamespaceId(2)].map(|namespace| bench.shard.pin_share(namespace).left_bytes());
+    assert_eq!(left(&bench), [share_of(REGION_BYTES) - held; 2], "older replicas apply the same entries");
+    bench.apply(ShardCommand::EnableVersion12);
+    bench.shard = Shard::decode(&bench.shard.encode()).unwrap();
+    assert_eq!(left(&bench), [share_of(REGION_BYTES) - held, share_of(REGION_BYTES - held)]);
+
+    // A clear frees all slots but the pinned ones.
+    bench.clear(false);
+    assert_eq!(left(&bench), [share_of(REGION_BYTES) - 23 * u64::from(SLOT); 2]);
 }
 
 #[test]

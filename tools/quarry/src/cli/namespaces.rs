@@ -43,7 +43,7 @@ pub(crate) enum NamespaceCommand {
         #[command(flatten)]
         connect: Connect,
     },
-    /// List all namespaces.
+    /// List all namespaces; an administrator also sees what each occupies.
     List {
         #[command(flatten)]
         connect: Connect,

@@ -1,10 +1,13 @@
-//! The journal bytes of pages that await an upload, by node. The catalog keeps them in step with its copies.
+//! The journal bytes of pages that await an upload. The catalog keeps them in step with its copies.
 //!
 //! A *put* here is one version of an object. The catalog calls [`Unuploaded::count_if_page`] to subtract a value before
 //! it changes its copies, and again to add it afterwards.
 
 use super::catalog::Value;
-use crate::{ordered::Map, shard::ValueKey};
+use crate::{
+    ordered::Map,
+    shard::{ValueKey, namespace_totals::NamespaceTotals},
+};
 use quarry_wire::{
     ids::{NamespaceId, NodeId},
     object::{Anchor, PageKey},
@@ -31,6 +34,7 @@ impl PutId {
 pub(in crate::shard) struct Unuploaded {
     puts: Map<PutId, ()>,
     bytes: BTreeMap<NodeId, u64>,
+    pub(in crate::shard) by_namespace: NamespaceTotals,
 }
 
 impl Unuploaded {
@@ -72,6 +76,12 @@ impl Unuploaded {
 
     fn count(&mut self, key: &ValueKey, page: &Value, add: bool) {
         let bytes = u64::from(page.slot_size(&key.key).0);
+        let all_copies = bytes * page.copies.len() as u64;
+        if add {
+            self.by_namespace.add(key.namespace, all_copies);
+        } else {
+            self.by_namespace.subtract(key.namespace, all_copies);
+        }
         for copy in &page.copies {
             let total = self.bytes.entry(copy.node).or_default();
             *total = if add { *total + bytes } else { *total - bytes };

@@ -32,10 +32,14 @@ pub(crate) async fn top(args: &TopArgs, format: Format) -> Result<(), Failure> {
             Format::Json => {
                 let objects = now.objects.as_ref().ok().map(ObjectCounts::json);
                 let durable: Value = now.durable.iter().map(durable::shard_json).collect();
-                line(json!({ "namespaces": namespaces, "processes": rows, "durable": durable, "objects": objects }))?;
+                let usage: Value = now.footprints.iter().map(admin::usage::json).collect();
+                line(json!({
+                    "namespaces": namespaces, "usage": usage, "processes": rows, "durable": durable, "objects": objects,
+                }))?;
             }
             Format::Text => {
-                line(format_args!("{}{}", if args.once { "" } else { CLEAR }, screen::tables(&namespaces, &rows)))?;
+                let tables = screen::tables(&namespaces, &now.footprints, &rows);
+                line(format_args!("{}{tables}", if args.once { "" } else { CLEAR }))?;
                 if !now.durable.is_empty() {
                     line(screen::paragraph(&durable_text(&now.durable)))?;
                 }

@@ -7,6 +7,7 @@ use quarry_proto::v1;
 use quarry_tools_common::exit::{Code, Failure};
 use quarry_trust::Trust;
 use std::{
+    cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
@@ -34,6 +35,8 @@ pub(super) struct Reading {
     /// The disk tiers of the data nodes, by gRPC address.
     pub(super) disks: BTreeMap<String, v1::DiskStatus>,
     pub(super) namespaces: namespaces::Counts,
+    /// What each namespace occupies, the largest first.
+    pub(super) footprints: Vec<v1::Footprint>,
     pub(super) durable: Vec<v1::DurableStatus>,
     pub(super) objects: Result<ObjectCounts, admin::CallError>,
     pub(super) unconfirmed_groups: Vec<u32>,
@@ -51,6 +54,8 @@ pub(super) async fn read(trust: &Trust, metas: &[String]) -> Result<Reading, Fai
     }
     let durable = DurableShard::all(answers.iter().flatten()).iter().map(|it| it.status.clone()).collect();
     let namespaces = answers.iter().flatten().map(|it| (it.node, it.namespace_uses.clone())).collect();
+    let mut footprints = admin::usage::footprints(answers.iter().flatten()).to_vec();
+    footprints.sort_by_key(|it| Reverse(it.memory_bytes + it.journal_bytes + it.disk_tier_bytes));
     let unconfirmed_groups = admin::lag::unconfirmed_groups(&Vec::from_iter(answers.iter().flatten()));
     let replies = metas.iter().zip(&answers).filter_map(|(address, it)| Some((address, it.as_ref().ok()?)));
     let objects = ObjectCounts::fetch(trust, replies, CALL_TIMEOUT).await;
@@ -77,7 +82,17 @@ pub(super) async fn read(trust: &Trust, metas: &[String]) -> Result<Reading, Fai
         };
         processes.insert(address, Process { role: "datanode", node: Some(node), scraped });
     }
-    Ok(Reading { at: Instant::now(), processes, journals, disks, namespaces, durable, objects, unconfirmed_groups })
+    Ok(Reading {
+        at: Instant::now(),
+        processes,
+        journals,
+        disks,
+        namespaces,
+        footprints,
+        durable,
+        objects,
+        unconfirmed_groups,
+    })
 }
 
 async fn scrape(admin: &str) -> Result<Scrape, String> {

@@ -1,6 +1,8 @@
 //! The text of `quarry top`: one narrow table per subject.
 
 use super::namespaces;
+use quarry_admin::usage;
+use quarry_proto::v1;
 use quarry_tools_common::{machine::size, output::compact_table};
 use serde_json::Value;
 
@@ -72,11 +74,12 @@ const REFUSALS: &[Column<Value>] = &[("process", name), ("refused calls/s, by ex
 const ERRORS: &[Column<Value>] = &[("process", name), ("error", |row| string(&row["error"]))];
 
 /// All tables that have rows.
-pub(super) fn tables(namespaces: &[namespaces::Row], processes: &[Value]) -> String {
+pub(super) fn tables(namespaces: &[namespaces::Row], footprints: &[v1::Footprint], processes: &[Value]) -> String {
     let scraped = || processes.iter().filter(|row| row["error"].is_null());
     let metas = || scraped().filter(|row| row["role"] == "meta");
     let tables = [
         table(NAMESPACES, namespaces.iter()),
+        table(usage::COLUMNS, footprints.iter().filter(|it| it.metadata_bytes + it.memory_bytes > 0)),
         table(LOAD, scraped()),
         table(GROUPS, metas()),
         table(MEMORY, metas()),
@@ -180,9 +183,16 @@ mod tests {
         });
         let long = "it does not answer; ".repeat(12);
         let silent = json!({ "role": "datanode", "node": 1_102, "error": long });
-        let text = tables(&[namespace], &[meta, data_node, silent]) + &paragraph(&long);
+        let footprint = v1::Footprint {
+            name: namespace.name.clone(),
+            memory_bytes: memory,
+            journal_bytes: memory,
+            disk_tier_bytes: memory,
+            ..Default::default()
+        };
+        let text = tables(&[namespace], &[footprint], &[meta, data_node, silent]) + &paragraph(&long);
         assert!(text.lines().all(|line| line.chars().count() <= 100), "{text}");
-        assert_eq!(text.matches("65536.0 GiB").count(), 6, "{text}");
+        assert_eq!(text.matches("65536.0 GiB").count(), 9, "{text}");
         for whole in ["25000000", "604800 s", "1234567890", "12500.00 ms", "proposals/s", "quarantined"] {
             assert!(text.contains(whole), "{whole} in\n{text}");
         }

@@ -5,20 +5,23 @@
 
 use super::{DeadlineScope, close, connect};
 use crate::{
-    cli::{ClassArg, NamespaceCommand, PolicyArgs, PurgeArgs, SetArgs},
+    cli::{ClassArg, Connect, NamespaceCommand, PolicyArgs, PurgeArgs, SetArgs},
     commands::objects::{parse_origin, warn},
 };
+use quarry_admin::{PROBE_TIMEOUT, status_all, usage};
 use quarry_client::{
     CallError, Class, Client, NamespaceChange, NamespaceInfo, NamespaceSpec, ObjectError, ObjectPolicy, ObjectsSpec,
     Unuploaded,
 };
+use quarry_proto::v1;
 use quarry_tools_common::{
     exit::{Failure, Format},
+    named::cluster,
     output::table,
     stderr,
     stdout::line,
 };
-use quarry_wire::units::millis;
+use quarry_wire::{certificate::Role, units::millis};
 use serde_json::{Value, json};
 use std::io::{self, IsTerminal as _};
 
@@ -76,9 +79,11 @@ pub(crate) async fn namespace(command: NamespaceCommand, format: Format) -> Resu
         NamespaceCommand::List { connect: to } => {
             let client = connect(&to, DeadlineScope::One).await?;
             let all = list(&client).await?;
+            let footprints = footprints(&to).await?;
             match format {
-                Format::Json => line(Value::from_iter(all.iter().map(Described::json)))?,
-                Format::Text => line(text(&all))?,
+                Format::Json => line(Value::from_iter(all.iter().map(|it| it.json_with_usage(&footprints))))?,
+                Format::Text if footprints.is_empty() => line(text(&all))?,
+                Format::Text => line(format_args!("{}\n{}", text(&all), usage_text(&footprints)))?,
             }
             close(client).await;
         }
@@ -199,6 +204,29 @@ async fn list(client: &Client) -> Result<Vec<Described>, Failure> {
     Ok(all)
 }
 
+/// What each namespace occupies. The meta nodes tell only an administrator, so the result is empty for other clients.
+async fn footprints(to: &Connect) -> Result<Vec<v1::Footprint>, Failure> {
+    let cluster = cluster(&to.cluster, to.credentials.as_deref())?;
+    let trust = cluster.trust().map_err(Failure::of)?;
+    if trust.identity().is_some_and(|identity| !identity.is(Role::Admin)) {
+        return Ok(Vec::new());
+    }
+    // One reply is enough, so a meta node that hangs gets little time, unless all are slow.
+    let mut answers = status_all(&trust, &cluster.metas, PROBE_TIMEOUT.min(to.timeout)).await;
+    if answers.iter().all(Result::is_err) {
+        answers = status_all(&trust, &cluster.metas, to.timeout).await;
+    }
+    Ok(usage::footprints(answers.iter().flatten()).to_vec())
+}
+
+fn usage_text(footprints: &[v1::Footprint]) -> String {
+    let mut shown = table(&Vec::from_iter(usage::COLUMNS.iter().map(|(heading, _)| *heading)));
+    for footprint in footprints {
+        shown.add_row(Vec::from_iter(usage::COLUMNS.iter().map(|(_, cell)| cell(footprint))));
+    }
+    shown.to_string()
+}
+
 /// The table has the column `origin` only if some namespace holds objects, and `overwrite` only if one has that
 /// option.
 fn text(all: &[Described]) -> String {
@@ -236,6 +264,14 @@ impl Described {
     fn origin(&self) -> String {
         let Some(policy) = &self.policy else { return String::new() };
         policy.origin.as_ref().map_or_else(|| "none".to_owned(), ToString::to_string)
+    }
+
+    fn json_with_usage(&self, footprints: &[v1::Footprint]) -> Value {
+        let mut row = self.json();
+        if let Some(footprint) = footprints.iter().find(|it| it.name == self.info.name) {
+            row["usage"] = usage::json(footprint);
+        }
+        row
     }
 
     fn json(&self) -> Value {
