@@ -152,10 +152,12 @@ impl Client {
         if cache.lock().get(&info.id).is_none_or(|cached| cached.revision < revision) {
             calls::call(session, "object_policy", Box::pin(fetch_policies(self.shared(), session.deadline()?))).await?;
         }
+        // The cache drops deleted namespaces, so it is read before that check.
+        let policy = cache.lock().get(&info.id).and_then(|cached| cached.policy.clone());
         if session.control.view().read().is_deleted(info.id) {
             return Err(CallError::NamespaceDeleted { name: info.name.clone(), id: info.id }.into());
         }
-        Ok(cache.lock().get(&info.id).and_then(|cached| cached.policy.clone()))
+        Ok(policy)
     }
 
     /// Lets every live data node try each kind of request on `origin`. Unless `read_only`, the nodes write and delete a
@@ -217,6 +219,10 @@ async fn fetch_policies(shared: &Shared, deadline: Instant) -> Result<bool, Call
         }
         policies.insert(id, CachedPolicy { revision, policy });
     }
+    // A gateway outlives many buckets.
+    let view = control.view().read();
+    shared.objects.policies.lock().retain(|id, _| !view.is_deleted(*id));
+    shared.objects.overwriting.lock().retain(|id| !view.is_deleted(*id));
     Ok(reply.knows_overwrite)
 }
 

@@ -19,7 +19,11 @@ use quarry_wire::{
     ids::{Generation, NamespaceId},
     object::{ObjectPolicy, OriginKind, OriginUrl},
 };
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 use tokio::{
     sync::{OnceCell, Semaphore, SemaphorePermit},
     task::spawn_blocking,
@@ -177,14 +181,14 @@ impl Namespaces {
         Ok(found.ok_or_else(|| Refusal::malformed("namespace", "one with an origin", id))?)
     }
 
-    /// Fetches the policies again after every change of a namespace, until dropped. The old ones serve meanwhile.
-    pub(crate) async fn follow_changes(self: Arc<Self>) {
-        loop {
-            self.cluster.view().namespace_changed().await;
-            while !self.refresh().await {
-                sleep(REFRESH_PAUSE).await;
-            }
+    /// Waits for a change of a namespace, and fetches the policies again. The old ones serve meanwhile. Returns the
+    /// namespaces that remain.
+    pub(crate) async fn next_change(&self) -> BTreeSet<Scope> {
+        self.cluster.view().namespace_changed().await;
+        while !self.refresh().await {
+            sleep(REFRESH_PAUSE).await;
         }
+        self.known.lock().keys().copied().collect()
     }
 
     /// Returns false if no meta node replied. Any reply will do, because a replica first catches up with this node.

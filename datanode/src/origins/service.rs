@@ -56,9 +56,16 @@ impl OriginService {
         }
     }
 
-    /// The task that keeps the namespaces' policies current.
+    /// The task that keeps the namespaces' policies current, and removes the cached pages of deleted ones.
     pub(crate) fn follow_changes(&self) -> impl Future<Output = ()> + use<> {
-        Arc::clone(&self.namespaces).follow_changes()
+        let namespaces = Arc::clone(&self.namespaces);
+        let read_through = Arc::clone(&self.read_through);
+        async move {
+            loop {
+                let present = namespaces.next_change().await;
+                read_through.retain_pages(present);
+            }
+        }
     }
 }
 

@@ -13,7 +13,11 @@ use crate::{
 use parking_lot::Mutex;
 use quarry_client::{Client, Objects, OriginUrl};
 use s3s::{S3Request, S3Response, S3Result, dto};
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use tokio::time::Instant;
+
+/// An unused handle is kept for at least this long. Another client may have deleted its bucket.
+const HANDLE_TTL: Duration = Duration::from_secs(600);
 
 pub(super) type Reply<T> = S3Result<S3Response<T>>;
 
@@ -24,7 +28,13 @@ pub(crate) struct Store {
     pub(super) bucket_origin: Option<String>,
     pub(super) bucket_copies: u8,
     pub(super) rclone_md5_bytes: u64,
-    pub(super) handles: Arc<Mutex<BTreeMap<String, Objects>>>,
+    pub(super) handles: Arc<Mutex<BTreeMap<String, Handle>>>,
+}
+
+/// An open bucket.
+pub(super) struct Handle {
+    objects: Objects,
+    used_at: Instant,
 }
 
 impl Store {
@@ -49,13 +59,16 @@ impl Store {
         let opened = self.client.objects(name).await;
         let mut handles = self.handles.lock();
         // A failed open also drops the previous handle.
-        let kept = handles.remove(name);
+        let kept = handles.remove(name).map(|it| it.objects);
         let fresh = opened.map_err(failed)?.with_folders(true);
+        if kept.is_none() {
+            handles.retain(|_, it| it.used_at.elapsed() < HANDLE_TTL);
+        }
         let is_current = |it: &Objects| {
             it.info() == fresh.info() && it.policy() == fresh.policy() && it.overwrites() == fresh.overwrites()
         };
         let handle = kept.filter(is_current).unwrap_or(fresh);
-        handles.insert(name.to_owned(), handle.clone());
+        handles.insert(name.to_owned(), Handle { objects: handle.clone(), used_at: Instant::now() });
         Ok(handle)
     }
 }

@@ -17,7 +17,10 @@ use quarry_wire::{
     ids::NamespaceId,
     object::{OriginKind, OriginUrl},
 };
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 use tokio::{
     sync::{Notify, watch},
     time::{Instant, sleep_until, timeout_at},
@@ -135,6 +138,7 @@ impl Origins {
                         self.create_once.request(&url, RECHECK_AFTER_VERDICT, RECHECK_AFTER_ERROR);
                     }
                 }
+                self.forget_unused_stores();
                 poll_at = Instant::now() + POLL;
             }
             checks.send_modify(|checks| {
@@ -149,6 +153,17 @@ impl Origins {
                 () = sleep_until(poll_at) => {}
             }
         }
+    }
+
+    /// Drops the old checks of stores that no namespace uses. A recent one may be for a namespace that is being created.
+    fn forget_unused_stores(&self) {
+        let in_use: BTreeSet<String> = self.groups.directory.read(|directory| {
+            directory.object_policies().filter_map(|(_, policy)| Some(policy.origin.as_ref()?.to_string())).collect()
+        });
+        let is_recent = |check: &Check| check.ended.as_ref().is_none_or(|(at, _)| at.elapsed() < RECHECK_AFTER_VERDICT);
+        self.create_once.checks.send_modify(|checks| {
+            checks.retain(|url, check| in_use.contains(url) || check.phase != Phase::Idle || is_recent(check));
+        });
     }
 
     /// One sentence for each namespace that uploads to a store which has failed its check.

@@ -64,6 +64,17 @@ impl ResolveBatcher {
         resolve::each_shard(&session.control, namespace, keys, request).await
     }
 
+    /// Finds or creates a queue. A new one replaces those of deleted namespaces.
+    fn queue(&self, session: &Session, shard: ShardId, namespace: NamespaceId) -> Arc<Queue> {
+        if let Some(queue) = self.0.lock().get(&(shard, namespace)) {
+            return Arc::clone(queue);
+        }
+        let view = session.control.view().read();
+        let mut queues = self.0.lock();
+        queues.retain(|(_, of), _| !view.is_deleted(*of));
+        Arc::clone(queues.entry((shard, namespace)).or_default())
+    }
+
     /// Resolves at most [`KEYS_PER_CALL_MAX`] keys of one shard with a lease. One result per key, in order.
     async fn resolve_in_shard(
         &self,
@@ -74,7 +85,7 @@ impl ResolveBatcher {
         confirmation: Confirmation,
         deadline: Instant,
     ) -> Vec<Resolved> {
-        let queue = Arc::clone(self.0.lock().entry((shard, namespace)).or_default());
+        let queue = self.queue(session, shard, namespace);
         let request = Arc::new(PendingResolve { keys, confirmation, answer: Mutex::new(None) });
         queue.waiting.lock().push_back(Arc::clone(&request));
         // Let concurrent callers join the batch.

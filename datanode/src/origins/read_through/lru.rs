@@ -56,6 +56,12 @@ impl<K: Ord, V> Lru<K, V> {
         Some(entry.value)
     }
 
+    /// Removes the entries whose keys are not wanted, and returns their values.
+    pub(crate) fn remove_unless(&mut self, is_wanted: impl Fn(&K) -> bool) -> Vec<V> {
+        let unwanted: Vec<Arc<K>> = self.entries.keys().filter(|key| !is_wanted(key)).cloned().collect();
+        unwanted.iter().filter_map(|key| self.remove(key)).collect()
+    }
+
     /// Evicts entries until the rest take at most `bytes`, and returns their values.
     pub(crate) fn shrink_to(&mut self, bytes: u64) -> Vec<V> {
         let mut evicted = Vec::new();

@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use quarry_encryption::{DataKey, Salt, Usage};
 use quarry_wire::object::ObjectKey;
 use std::{
+    collections::BTreeSet,
     fs::{self, DirBuilder, File},
     io,
     os::unix::fs::DirBuilderExt as _,
@@ -140,6 +141,13 @@ impl PageCache {
         }
         if let Err(error) = written {
             tracing::debug!(%error, "page not cached");
+        }
+    }
+
+    /// Removes the pages of all namespaces but the `present` ones. Blocks on the disk.
+    pub(crate) fn retain(&self, present: &BTreeSet<Scope>) {
+        for page in self.update(|index| index.pages.remove_unless(|id| present.contains(&id.scope))) {
+            remove(&self.path(page));
         }
     }
 

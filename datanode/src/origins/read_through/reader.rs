@@ -32,7 +32,7 @@ use quarry_fabric::Wait;
 use quarry_origin::{FailureKind, HeadReply, OriginError, OriginTime};
 use quarry_proto::{objects, refusal::Refusal, v1};
 use quarry_wire::{ids::NamespaceId, object::ObjectKey};
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::{
     sync::OwnedSemaphorePermit,
     task::spawn_blocking,
@@ -81,6 +81,13 @@ impl ReadThrough {
             origin_budget: ByteBudget::new(origin_budget_bytes),
             cache_budget: ByteBudget::new(CACHE_BUDGET_BYTES),
         }
+    }
+
+    /// Removes the cached pages of all namespaces but the `present` ones. It does so in the background, so that a slow
+    /// disk delays no change of a policy.
+    pub(crate) fn retain_pages(&self, present: BTreeSet<Scope>) {
+        let pages = Arc::clone(&self.pages);
+        spawn_blocking(move || pages.retain(&present));
     }
 
     /// Answers a HEAD. The request's *mark* is the shard's count of deletes when the caller missed the key there. Only
