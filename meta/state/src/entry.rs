@@ -71,6 +71,8 @@ pub fn join<'a>(at: LogTime, commands: impl ExactSizeIterator<Item = &'a [u8]>) 
     for command in commands {
         bytes.extend_from_slice(command);
     }
+    // The log caches its last thousand entries, and counts only their lengths.
+    bytes.shrink_to_fit();
     within_limit(bytes)
 }
 

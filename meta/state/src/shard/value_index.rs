@@ -4,10 +4,20 @@
 //! repeats the start of its key, which decides nearly all comparisons without a second cache miss.
 
 use super::{ValueKey, ValueRef};
-use crate::ordered::Map;
+use crate::{
+    invariant::{Invariant, Violation},
+    ordered::Map,
+};
 use quarry_wire::{ids::NamespaceId, key::Key};
-use serde::{Deserialize, Serialize};
-use std::ops::Bound;
+use serde::{
+    Deserialize, Deserializer, Serialize,
+    de::{MapAccess, Visitor},
+};
+use std::{
+    fmt,
+    hash::{BuildHasher, BuildHasherDefault, DefaultHasher},
+    ops::Bound,
+};
 
 /// The parts of one group of blocks share their first 16 bytes.
 const INLINE_BYTES: usize = 20;
@@ -17,12 +27,19 @@ const PREFETCH_VALUES_MIN: usize = 100_000;
 const PREFETCH_KEYS_MAX: usize = 256;
 
 /// Has the order and the encoding of a map with [`ValueKey`]s as its keys.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
 #[serde(transparent)]
-pub(super) struct ValueIndex(Map<IndexKey, ValueRef>);
+pub(super) struct ValueIndex {
+    entries: Map<IndexKey, ValueRef>,
+    /// The decoded slots, each with the hash of its key. Empty after [`Self::link`].
+    ///
+    /// A snapshot stores each key twice. Keeping this second copy would nearly double the memory of long keys.
+    #[serde(skip)]
+    unlinked: Vec<(ValueRef, u64)>,
+}
 
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-#[serde(from = "ValueKey", into = "ValueKey")]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
+#[serde(into = "ValueKey")]
 struct IndexKey {
     /// The namespace and the first bytes of the key, big-endian and padded with zeros.
     start: [u64; 3],
@@ -52,13 +69,53 @@ impl From<IndexKey> for ValueKey {
     }
 }
 
+impl<'de> Deserialize<'de> for ValueIndex {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_map(UnlinkedVisitor)
+    }
+}
+
+struct UnlinkedVisitor;
+
+impl<'de> Visitor<'de> for UnlinkedVisitor {
+    type Value = ValueIndex;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "a map from keys to slots")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut stored: A) -> Result<ValueIndex, A::Error> {
+        let mut index = ValueIndex::default();
+        while let Some((key, slot)) = stored.next_entry::<ValueKey, ValueRef>()? {
+            index.unlinked.push((slot, hash_of(&key)));
+        }
+        Ok(index)
+    }
+}
+
+fn hash_of(key: &ValueKey) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::new().hash_one((key.namespace.0, &key.key))
+}
+
 impl ValueIndex {
+    /// Completes a decoded index with the keys of the slots' records, whose bytes it then shares.
+    pub(super) fn link(&mut self, key_of: impl Fn(ValueRef) -> Option<ValueKey>) -> Result<(), Violation> {
+        for (slot, hash) in std::mem::take(&mut self.unlinked) {
+            let Some(key) = key_of(slot).filter(|key| hash_of(key) == hash) else {
+                let detail = format!("a key is at {slot:?}, which is not its record");
+                return Err(Violation { invariant: Invariant::NoPartialCopies, detail });
+            };
+            self.insert(key, slot);
+        }
+        Ok(())
+    }
+
     pub(super) const fn len(&self) -> usize {
-        self.0.len()
+        self.entries.len()
     }
 
     pub(super) fn get(&self, key: &ValueKey) -> Option<&ValueRef> {
-        self.0.get(&IndexKey::from(key.clone()))
+        self.entries.get(&IndexKey::from(key.clone()))
     }
 
     pub(super) fn contains_key(&self, key: &ValueKey) -> bool {
@@ -71,17 +128,17 @@ impl ValueIndex {
             let keys = Vec::from_iter(
                 keys.take(PREFETCH_KEYS_MAX).map(|key| IndexKey::from(ValueKey::new(namespace, key.clone()))),
             );
-            self.0.prefetch(&keys, |entry| entry.start[0]);
+            self.entries.prefetch(&keys, |entry| entry.start[0]);
         }
     }
 
     /// Returns the previous slot.
     pub(super) fn insert(&mut self, key: ValueKey, slot: ValueRef) -> Option<ValueRef> {
-        self.0.insert(key.into(), slot)
+        self.entries.insert(key.into(), slot)
     }
 
     pub(super) fn remove(&mut self, key: &ValueKey) -> Option<ValueRef> {
-        self.0.remove(&IndexKey::from(key.clone()))
+        self.entries.remove(&IndexKey::from(key.clone()))
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (NamespaceId, &Key, ValueRef)> {
@@ -89,7 +146,7 @@ impl ValueIndex {
     }
 
     pub(super) fn iter_from(&self, lower: Bound<ValueKey>) -> impl Iterator<Item = (NamespaceId, &Key, ValueRef)> {
-        let entries = self.0.range((lower.map(IndexKey::from), Bound::Unbounded));
+        let entries = self.entries.range((lower.map(IndexKey::from), Bound::Unbounded));
         entries.map(|(entry, slot)| (entry.namespace(), &entry.key, *slot))
     }
 }
