@@ -62,5 +62,9 @@ pub use memory::{
     registration::{Access, LocalSpan, PoolRegistration, Registration, RemoteSpan},
 };
 pub use metrics::describe_metrics;
-pub use process::{child::without_our_descriptors, heap::keep_freed_memory, signals::reclaim_signals};
+pub use process::{
+    child::without_our_descriptors,
+    heap::{keep_freed_memory, release_freed_memory},
+    signals::reclaim_signals,
+};
 pub use routes::shared_route_warning;

@@ -12,6 +12,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::error::RaftError;
 use crate::ids::RaftNodeId;
+use crate::memory::{CACHE_BYTES_MAX, ProcessMemory, UnknownMemory};
 use crate::versions::StateVersions;
 
 /// Heartbeat interval and election timeouts.
@@ -71,7 +72,11 @@ pub struct HostConfig {
     pub timing: Timing,
     /// A group writes a snapshot after this many entries, or after a multiple of it if its state is large.
     pub snapshot_after_entries: u64,
-    /// Entries retained before a snapshot, so that slightly lagging followers can catch up from the log.
+    /// The groups also write snapshots once their logs together have this many bytes. Large states raise this limit,
+    /// and a small disk lowers it.
+    pub snapshot_after_bytes: u64,
+    /// Entries retained before a snapshot, so that slightly lagging followers can catch up from the log. Fewer stay if
+    /// they are large.
     pub entries_kept: u64,
     /// How long a proposal may take before its outcome is declared unknown.
     pub propose_deadline: Duration,
@@ -82,6 +87,8 @@ pub struct HostConfig {
     pub state_versions: StateVersions,
     /// How the log is made durable.
     pub disk: Arc<dyn DiskSync>,
+    /// The memory of the process.
+    pub memory: Arc<dyn ProcessMemory>,
     /// How other nodes are reached.
     pub connect: Connect,
     /// The data keys that encrypt the folder. A plain folder becomes encrypted for good.
@@ -96,11 +103,13 @@ impl HostConfig {
             dir: dir.into(),
             timing: Timing::default(),
             snapshot_after_entries: 50_000,
+            snapshot_after_bytes: 32 << 20,
             entries_kept: 1_000,
             propose_deadline: Duration::from_secs(10),
-            log_cache_bytes: 64 << 20,
+            log_cache_bytes: CACHE_BYTES_MAX,
             state_versions: StateVersions::only(1),
             disk: Arc::new(Fdatasync),
+            memory: Arc::new(UnknownMemory),
             connect: Arc::new(|_, endpoint| Box::pin(async move { endpoint.connect().await })),
             keys: None,
         }

@@ -13,6 +13,8 @@ use quarry_encryption::{DataKeyId, KeyStore};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::sleep;
 
+use crate::compaction::compactor::{CompactedGroup, Compactor};
+use crate::compaction::space::DiskSpace;
 use crate::config::HostConfig;
 use crate::error::{IoContext, RaftError};
 use crate::folder::mark::{FolderId, MarkStatus, Roster};
@@ -24,6 +26,7 @@ use crate::machine::{MAX_COMMAND_BYTES, Machine};
 use crate::store::Store;
 use crate::store::log::GroupLog;
 use crate::store::snapshot::Snapshots;
+use crate::transport::cutoff::Cutoff;
 use crate::transport::link::Links;
 use crate::transport::network::Network;
 use crate::transport::service::{GroupRegistry, PeerService, RaftService};
@@ -52,6 +55,7 @@ struct Inner {
     links: Arc<Links>,
     registry: Arc<GroupRegistry>,
     service: PeerService,
+    compactor: Arc<Compactor>,
     snapshot_permits: Arc<Semaphore>,
     /// Serializes group starts and the shutdown.
     starting: tokio::sync::Mutex<()>,
@@ -81,7 +85,10 @@ impl Host {
         let connect = Arc::clone(&config.connect);
         let mark = Arc::clone(&registry.mark);
         let links = Links::new(config.node, connect, store.generation(), mark, registry.state.clone());
-        Ok(Self::of(config, Arc::new(store), links, registry))
+        let host = Self::of(config, Arc::new(store), links, registry);
+        // A simulated host runs no compactor, because the real disk's free space would make it nondeterministic.
+        tokio::spawn(Arc::clone(&host.inner.compactor).run(host.inner.registry.closed()));
+        Ok(host)
     }
 
     /// Creates a host on a simulated disk and network. The folder holds no log. Give each run of a node its own folder,
@@ -104,6 +111,7 @@ impl Host {
         tokio::spawn(run_ticker(config.timing.heartbeat, Arc::clone(&registry)));
         tokio::spawn(stop_on_disk_fault(store.committer().watch_failed(), Arc::clone(&registry), Arc::clone(&links)));
         let inner = Inner {
+            compactor: Compactor::new(&config),
             config,
             store,
             links,
@@ -215,18 +223,27 @@ impl Host {
         snapshots
             .check_covers(purged.as_ref(), last.as_ref())
             .context(|| format!("find the snapshot of group {id}"))?;
+        let cutoff = Cutoff::default();
         let network = Network {
             group: id,
             links: Arc::clone(&inner.links),
             timing: inner.config.timing,
             snapshot_permits: Arc::clone(&inner.snapshot_permits),
+            snapshots: Arc::clone(&snapshots),
+            cutoff: cutoff.clone(),
         };
-        let replica = Replica::new(Arc::clone(cell), Arc::clone(&snapshots));
+        let replica = Replica::new(Arc::clone(cell), Arc::clone(&snapshots), Arc::clone(&inner.config.memory));
         let raft = Raft::new(inner.config.node.0, Arc::new(self.settings(id)?), network, log, replica)
             .await
             .map_err(|fatal| RaftError::Failed { why: fatal.to_string() })?;
         // The core replies only after it has loaded the recovered state and published its first status.
         raft.is_initialized().await.map_err(|fatal| RaftError::Failed { why: fatal.to_string() })?;
+        inner.compactor.add(CompactedGroup {
+            raft: raft.clone(),
+            cell: Arc::clone(cell),
+            snapshots: Arc::clone(&snapshots),
+            cutoff,
+        });
         let leader_contact = LeaderContact::new();
         let may_campaign = Arc::new(AtomicBool::new(true));
         let handler = GroupHandler {
@@ -345,6 +362,11 @@ impl Host {
     /// For how long the log's current write or sync has been running. Zero if there is none.
     pub fn disk_wait(&self) -> Duration {
         self.inner.store.committer().disk_wait()
+    }
+
+    /// The room on the folder's disk, as measured within the last second or so.
+    pub fn disk_space(&self) -> DiskSpace {
+        self.inner.compactor.space()
     }
 
     /// Waits for a [`Host::fault`]. Never returns while the disk works.

@@ -12,10 +12,12 @@
 //! - *State and index together*: a reader sees a machine and the index that it has applied ([`Group::with`]).
 //! - *No vote without its log*: a node that lost its folder refuses all peers ([`Host::require_mark`]).
 //! - *No silent loss*: a folder that lacks a synced vote or entry does not open (`store/journal`, `store/checkpoint`).
+//! - *Room to compact*: the log is bounded in bytes, and a disk counts as full while snapshots still fit (`compaction`).
 //! - A restarted leader does not lead again without an election; a group serves only after it was recovered.
 //!
 //! The application provides command semantics, time, authorization and TLS (through [`Connect`] and its server).
 
+mod compaction;
 mod config;
 mod error;
 mod folder;
@@ -23,6 +25,7 @@ mod group;
 mod host;
 mod ids;
 mod machine;
+mod memory;
 mod metrics;
 #[cfg(feature = "sim")]
 pub mod sim;
@@ -31,6 +34,7 @@ mod transport;
 mod types;
 mod versions;
 
+pub use compaction::space::{DiskLevel, DiskSpace};
 pub use config::{Connect, DiskSync, Fdatasync, HostConfig, Timing};
 pub use error::{LeaderHint, ProposeError, RaftError, ReadError};
 pub use folder::mark::{FolderId, MarkStatus, Roster};
@@ -43,6 +47,7 @@ pub use group::status::{GroupStatus, Member, Role};
 pub use host::Host;
 pub use ids::{GroupId, LogIndex, RaftNodeId, Term};
 pub use machine::{MAX_COMMAND_BYTES, Machine, SnapshotWriter};
+pub use memory::{ProcessMemory, UnknownMemory};
 pub use metrics::describe_metrics;
 pub use store::encryption::{folder_usage, needed_keys};
 pub use transport::service::{ProvedPeer, RaftService};

@@ -27,6 +27,16 @@ pub fn keep_freed_memory(one_heap: bool) -> bool {
     !overridden && options(one_heap)
 }
 
+/// Returns the free pages of all arenas to the system. Call it after freeing a large structure, whose memory would
+/// otherwise serve only the threads of its own arena. Does nothing on other C libraries.
+pub fn release_freed_memory() {
+    #[cfg(target_env = "gnu")]
+    // SAFETY: malloc_trim takes an integer and does its own locking.
+    unsafe {
+        libc::malloc_trim(0);
+    }
+}
+
 #[cfg(target_env = "gnu")]
 fn options(one_heap: bool) -> bool {
     let set = |option: libc::c_int, value: libc::c_int| {

@@ -1,7 +1,7 @@
 //! Watches for faults of this node's machine that Raft does not notice, and gives up the leaderships while one lasts.
 //!
 //! A node with a wrong clock, a hanging disk or a port that accepts no connection still answers its peers on their open
-//! links, so no election would replace it.
+//! links, so no election would replace it. A full disk is only reported: followers write as much as leaders.
 
 use crate::{
     config::MetaConfig,
@@ -14,7 +14,7 @@ use crate::{
     metrics,
 };
 use futures::future::join_all;
-use quarry_raft::{Host, RaftNodeId};
+use quarry_raft::{DiskLevel, DiskSpace, Host, RaftNodeId};
 use quarry_trust::{DialError, Expect};
 use quarry_wire::ids::NodeId;
 use std::{
@@ -31,6 +31,7 @@ const CLOCK_TOLERANCE_MS: i64 = 60_000;
 /// Followers commit without the leader's disk, so only a long wait is worth a transfer.
 const DISK_WAIT_MAX: Duration = Duration::from_secs(10);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const SPACE_REMEDY: &str = "enlarge the disk, remove other files from it, or delete values";
 
 /// A fault of this node's machine.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -46,22 +47,25 @@ pub(crate) enum Impairment {
     Connections {
         why: String,
     },
+    /// The disk is so full that the leaders refuse growth.
+    Space(DiskSpace),
 }
 
 impl Impairment {
     /// The values of the metric's label.
-    pub(crate) const CAUSES: [&str; 3] = ["clock", "disk", "connections"];
+    pub(crate) const CAUSES: [&str; 4] = ["clock", "disk", "connections", "space"];
 
     pub(crate) const fn cause(&self) -> &'static str {
         match self {
             Self::Clock { .. } => "clock",
             Self::Disk { .. } => "disk",
             Self::Connections { .. } => "connections",
+            Self::Space(_) => "space",
         }
     }
 
     const fn forbids_leading(&self) -> bool {
-        !matches!(self, Self::Clock { is_outvoted: false, .. })
+        !matches!(self, Self::Clock { is_outvoted: false, .. } | Self::Space(_))
     }
 }
 
@@ -79,8 +83,27 @@ impl fmt::Display for Impairment {
                 f,
                 "it accepts no new connection ({why}); check its limit of open files, and what floods or blocks its port"
             ),
+            Self::Space(space) => write!(
+                f,
+                "its disk is almost full, so writes are refused: {} MiB are free, and it needs {} MiB; {SPACE_REMEDY}",
+                space.free_bytes >> 20,
+                space.reserve_bytes.div_ceil(1 << 20)
+            ),
         }
     }
+}
+
+/// The warning that precedes [`Impairment::Space`].
+pub(crate) fn disk_warning(node: NodeId, space: DiskSpace) -> Option<String> {
+    if space.level != DiskLevel::Low {
+        return None;
+    }
+    Some(format!(
+        "the disk of meta node {} has only {} MiB free, and writes will be refused below {} MiB: {SPACE_REMEDY}",
+        node.0,
+        space.free_bytes >> 20,
+        space.reserve_bytes >> 20
+    ))
 }
 
 /// Judges this node's clock by how far it is ahead of each peer that has answered.
@@ -116,6 +139,10 @@ impl Examiner {
             let mut found = Vec::from_iter(clock);
             if wait >= DISK_WAIT_MAX {
                 found.push(Impairment::Disk { wait });
+            }
+            let space = self.host.disk_space();
+            if space.level == DiskLevel::Full {
+                found.push(Impairment::Space(space));
             }
             if has_connected {
                 found.extend(connections);

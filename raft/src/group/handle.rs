@@ -102,12 +102,13 @@ impl<M: Machine> Group<M> {
         self.inner.status.clone()
     }
 
-    /// Starts a snapshot of the applied state. [`GroupStatus::snapshot`] advances when it completes.
+    /// Starts a snapshot of the applied state. [`GroupStatus::snapshot`] advances when it completes. A snapshot that
+    /// might not fit the disk is deferred.
     ///
     /// # Errors
     /// [`RaftError::Failed`], [`RaftError::ShuttingDown`].
     pub async fn trigger_snapshot(&self) -> Result<(), RaftError> {
-        self.inner.cell.request_snapshot();
+        self.inner.cell.cadence().request();
         self.with_deadline(self.inner.raft.trigger().snapshot(), "snapshot").await?.map_err(|fatal| self.fatal(&fatal))
     }
 

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use futures::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::sync::{oneshot, watch};
 
 use crate::group::cadence::Cadence;
@@ -20,6 +20,7 @@ use crate::group::fault::{Fault, FaultCause, Faults};
 use crate::group::successor::NewestLeader;
 use crate::ids::LogIndex;
 use crate::machine::{Machine, SnapshotWriter};
+use crate::memory::ProcessMemory;
 use crate::store::snapshot::{SnapshotFile, Snapshots};
 use crate::types::{LogId, Reply, Snapshot, SnapshotMeta, StoredMembership, Types, term_of};
 
@@ -52,6 +53,8 @@ impl<M: Machine> AnyMachine for M {
 /// A machine that readers share with the replica that drives it.
 pub(crate) struct Cell {
     state: RwLock<State>,
+    /// The machine before its first entry.
+    empty: Box<dyn AnyMachine>,
     /// Publishes the last applied index.
     applied: watch::Sender<u64>,
     /// The state machine fault that stopped the group, if any.
@@ -79,7 +82,7 @@ pub(crate) struct FrozenState {
 impl Cell {
     pub(crate) fn new(machine: impl Machine) -> Arc<Self> {
         let state = State {
-            machine: Box::new(machine),
+            machine: Box::new(machine.clone()),
             applied: None,
             members: StoredMembership::default(),
             term_began: None,
@@ -88,6 +91,7 @@ impl Cell {
         let applied = watch::Sender::new(0);
         Arc::new(Self {
             state: RwLock::new(state),
+            empty: Box::new(machine),
             applied,
             faults: Arc::default(),
             cadence: Arc::default(),
@@ -95,9 +99,8 @@ impl Cell {
         })
     }
 
-    /// Keeps the next snapshot from being deferred.
-    pub(crate) fn request_snapshot(&self) {
-        self.cadence.lock().request();
+    pub(crate) fn cadence(&self) -> MutexGuard<'_, Cadence> {
+        self.cadence.lock()
     }
 
     pub(crate) fn with<M: Machine, R>(&self, read: impl FnOnce(&M, LogIndex) -> R) -> R {
@@ -137,6 +140,57 @@ impl Cell {
     pub(crate) fn watch_applied(&self) -> watch::Receiver<u64> {
         self.applied.subscribe()
     }
+
+    /// Restores a snapshot while the old state stays readable. No entry is applied meanwhile.
+    fn restore_beside(&self, meta: SnapshotMeta, snapshot: &SnapshotFile) -> io::Result<()> {
+        let machine = self.decode(snapshot)?;
+        let old = self.replace(&mut self.state.write(), machine, meta);
+        // Freeing a large state is slow, so do it outside the lock.
+        drop(old);
+        Ok(())
+    }
+
+    /// Frees the old state before it restores a snapshot. Readers wait, because none may see the state go back. That
+    /// can pause the whole node, which is better only than running out of memory.
+    fn restore_in_place(
+        &self,
+        meta: SnapshotMeta,
+        snapshot: &SnapshotFile,
+        memory: &dyn ProcessMemory,
+    ) -> io::Result<()> {
+        tracing::info!("memory is too short for two states, so calls wait while a snapshot is loaded");
+        let mut state = self.state.write();
+        state.machine = self.empty.boxed_clone();
+        state.applied = None;
+        memory.release_freed();
+        self.replace(&mut state, self.decode(snapshot)?, meta);
+        Ok(())
+    }
+
+    fn decode(&self, snapshot: &SnapshotFile) -> io::Result<Box<dyn AnyMachine>> {
+        let mut machine = self.empty.boxed_clone();
+        let operation = || "restore a snapshot".to_owned();
+        let restored = self.faults.record_panics(operation, || machine.restore(&mut snapshot.state()));
+        if let Err(error) = &restored
+            && error.raw_os_error().is_none()
+        {
+            // The digest matched and no I/O failed, so the format is the cause.
+            let why = format!("this build cannot read the state in a snapshot: {error}");
+            self.faults.record(Fault::new(FaultCause::Format, why));
+        }
+        restored.map(|()| machine)
+    }
+
+    /// Returns the old machine.
+    fn replace(&self, state: &mut State, machine: Box<dyn AnyMachine>, meta: SnapshotMeta) -> Box<dyn AnyMachine> {
+        let old = std::mem::replace(&mut state.machine, machine);
+        state.members = meta.last_membership;
+        if let Some(last) = meta.last_log_id {
+            state.advance(last);
+            self.applied.send_replace(last.index());
+        }
+        old
+    }
 }
 
 impl State {
@@ -169,11 +223,12 @@ impl State {
 pub(crate) struct Replica {
     cell: Arc<Cell>,
     snapshots: Arc<Snapshots>,
+    memory: Arc<dyn ProcessMemory>,
 }
 
 impl Replica {
-    pub(crate) fn new(cell: Arc<Cell>, snapshots: Arc<Snapshots>) -> Self {
-        Self { cell, snapshots }
+    pub(crate) fn new(cell: Arc<Cell>, snapshots: Arc<Snapshots>, memory: Arc<dyn ProcessMemory>) -> Self {
+        Self { cell, snapshots, memory }
     }
 }
 
@@ -198,7 +253,7 @@ impl RaftStateMachine<Types> for Replica {
                     EntryPayload::Normal(command) => {
                         let index = LogIndex(entry.log_id.index());
                         let operation = || format!("apply entry {index}");
-                        self.cell.cadence.lock().record_entry(command.0.len());
+                        self.cell.cadence.lock().record_entry(index.0, command.0.len());
                         self.cell.faults.record_panics(operation, || state.machine.apply(index, &command.0))
                     }
                     EntryPayload::Membership(members) => {
@@ -239,36 +294,21 @@ impl RaftStateMachine<Types> for Replica {
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotFile) -> Result<(), io::Error> {
         let cell = Arc::clone(&self.cell);
         let snapshots = Arc::clone(&self.snapshots);
+        let memory = Arc::clone(&self.memory);
         let meta = meta.clone();
         blocking(move || {
             // Persist the snapshot first: once the machine is restored, the log may be purged.
             let snapshot = snapshots.adopt(snapshot)?;
-            // Restore into a clone, so that the old state stays readable. No entry is applied meanwhile.
-            let mut machine = cell.state.read().machine.boxed_clone();
-            let mut state = snapshot.state();
-            let operation = || "restore a snapshot".to_owned();
-            let restored = cell.faults.record_panics(operation, || machine.restore(&mut state));
-            if let Err(error) = &restored
-                && error.raw_os_error().is_none()
-            {
-                // The digest matched and no I/O failed, so the format is the cause.
-                let why = format!("this build cannot read the state in a snapshot: {error}");
-                cell.faults.record(Fault::new(FaultCause::Format, why));
+            if memory.is_short() {
+                cell.restore_in_place(meta, &snapshot, &*memory)?;
+            } else {
+                cell.restore_beside(meta, &snapshot)?;
             }
-            restored?;
-            let old = {
-                let mut state = cell.state.write();
-                let old = std::mem::replace(&mut state.machine, machine);
-                state.members = meta.last_membership;
-                if let Some(last) = meta.last_log_id {
-                    state.advance(last);
-                    cell.applied.send_replace(last.index());
-                }
-                old
-            };
-            cell.cadence.lock().record_snapshot(snapshot.length());
-            // Freeing a large state is slow, so do it outside the lock.
-            drop(old);
+            memory.release_freed();
+
+            let mut cadence = cell.cadence();
+            cadence.restart();
+            cadence.record_size(snapshot.length());
             Ok(())
         })
         .await
@@ -276,7 +316,7 @@ impl RaftStateMachine<Types> for Replica {
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
         let snapshots = Arc::clone(&self.snapshots);
-        let current = blocking(move || snapshots.current()).await?;
+        let current = blocking(move || snapshots.reopen()).await?;
         Ok(current.map(|file| Snapshot { meta: file.meta().clone(), snapshot: file }))
     }
 }
@@ -305,7 +345,7 @@ impl RaftSnapshotBuilder<Types> for Builder {
             faults.record_panics(operation, || snapshots.write(last.as_ref(), &members, frozen))
         };
         let file = blocking(write).await?;
-        self.cadence.lock().record_snapshot(file.length());
+        self.cadence.lock().record_size(file.length());
         Ok(Snapshot { meta: file.meta().clone(), snapshot: file })
     }
 }

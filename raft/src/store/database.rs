@@ -92,7 +92,7 @@ impl Tree {
     /// Keys and values in order, from either end.
     pub(crate) fn range<const N: usize>(&self, keys: RangeInclusive<[u8; N]>) -> Range {
         match self {
-            Self::Sled(tree) => Range::Sled(tree.range(keys)),
+            Self::Sled(tree) => Range::Sled(tree.clone(), tree.range(keys)),
             Self::Salvaged(tree) => {
                 let tree = tree.lock();
                 let keys = (Bound::Included(&keys.start()[..]), Bound::Included(&keys.end()[..]));
@@ -107,7 +107,7 @@ impl Tree {
     /// All keys and values, in order.
     pub(crate) fn all(&self) -> Range {
         match self {
-            Self::Sled(tree) => Range::Sled(tree.iter()),
+            Self::Sled(tree) => Range::Sled(tree.clone(), tree.iter()),
             Self::Salvaged(tree) => {
                 let items: Vec<_> = tree.lock().iter().map(|(key, value)| Ok((key.clone(), value.clone()))).collect();
                 Range::Memory(items.into_iter())
@@ -131,7 +131,7 @@ type Item = io::Result<(IVec, IVec)>;
 /// An iterator over a part of a tree.
 #[expect(clippy::large_enum_variant, reason = "a running node uses only the large variant")]
 pub(crate) enum Range {
-    Sled(sled::Iter),
+    Sled(sled::Tree, sled::Iter),
     Memory(std::vec::IntoIter<Item>),
 }
 
@@ -140,7 +140,7 @@ impl Iterator for Range {
 
     fn next(&mut self) -> Option<Item> {
         match self {
-            Self::Sled(items) => items.next().map(|item| Ok(item?)),
+            Self::Sled(tree, items) => items.next().map(|item| charge_cache(tree, item?)),
             Self::Memory(items) => items.next(),
         }
     }
@@ -149,10 +149,21 @@ impl Iterator for Range {
 impl DoubleEndedIterator for Range {
     fn next_back(&mut self) -> Option<Item> {
         match self {
-            Self::Sled(items) => items.next_back().map(|item| Ok(item?)),
+            Self::Sled(tree, items) => items.next_back().map(|item| charge_cache(tree, item?)),
             Self::Memory(items) => items.next_back(),
         }
     }
+}
+
+/// Makes sled's cache notice a scanned value, by reading it again once for each KiB.
+///
+/// The cache has 256 parts, and each evicts only after 64 accesses. A scan accesses a page once, so it would keep 16,384
+/// pages, or 512 MiB, whatever the cache's size. These reads limit the excess to 16 MiB.
+fn charge_cache(tree: &sled::Tree, (key, value): (IVec, IVec)) -> Item {
+    for _ in 0..(value.len() + 512) / 1024 {
+        tree.get(&key)?;
+    }
+    Ok((key, value))
 }
 
 /// The locked `LOCK` file of a folder.

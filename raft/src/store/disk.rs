@@ -1,4 +1,4 @@
-//! File operations of the store that survive a power cut, built on `quarry_crashsafe`.
+//! File operations of the store that survive a power cut, built on `quarry_crashsafe`, and the disk's free space.
 
 use std::fs::File;
 use std::io;
@@ -6,6 +6,21 @@ use std::path::Path;
 
 pub(crate) use quarry_crashsafe::{create_dir_all, rename, sync_dir};
 use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
+
+/// The size of a file system, and what an unprivileged process may still use of it.
+pub(crate) struct FileSystem {
+    pub(crate) total_bytes: u64,
+    pub(crate) free_bytes: u64,
+}
+
+impl FileSystem {
+    pub(crate) fn of(dir: &Path) -> io::Result<Self> {
+        let found = rustix::fs::statvfs(dir)?;
+        // A file system without a limit, such as ramfs, reports no blocks at all.
+        let bytes = |blocks: u64| if found.f_blocks == 0 { u64::MAX } else { blocks.saturating_mul(found.f_frsize) };
+        Ok(Self { total_bytes: bytes(found.f_blocks), free_bytes: bytes(found.f_bavail) })
+    }
+}
 
 /// Replaces a small file atomically. The temporary file has the extension `tmp`.
 pub(crate) fn write_small(path: &Path, content: &[u8]) -> io::Result<()> {

@@ -25,7 +25,7 @@
 //! | `snapshot`, `incoming`, `file` | snapshot files |
 //! | `encryption` | data keys, and rewriting under a new one |
 //! | `salvage` | reading a damaged folder |
-//! | `disk` | file operations that survive a power cut |
+//! | `disk` | file operations that survive a power cut, and free space |
 
 mod checkpoint;
 pub(crate) mod committer;

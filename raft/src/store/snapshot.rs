@@ -14,7 +14,7 @@
 //! ```
 //!
 //! Followers receive these bytes, also from a node that stores them encrypted (`file.rs`). Each group keeps its two
-//! newest snapshots.
+//! newest snapshots, or only one on a disk that is short of space.
 //!
 //! Invariant *Whole or absent*: a file gets its final name only when complete and synced, and its digest is verified
 //! before a machine reads it.
@@ -23,19 +23,20 @@ use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use quarry_encryption::{Stream, StreamHeader};
 use sha2::{Digest, Sha256};
 use tokio::time::Instant;
 
-use super::disk;
+use super::disk::{self, FileSystem};
 use super::encryption::DataKeys;
 use super::file::{self, Output};
 use super::incoming::{IncomingSnapshots, SnapshotId};
 use super::keys::SnapshotRecord;
 use super::unfinished::lost;
+use crate::compaction::space::SLACK_BYTES;
 use crate::ids::GroupId;
 use crate::machine::SnapshotWriter;
 use crate::metrics;
@@ -59,13 +60,23 @@ pub(crate) struct SnapshotFile {
     digest: [u8; 32],
 }
 
+/// How much of a file is verified when it is opened.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Check {
+    /// Only its header and trailer.
+    Layout,
+    /// Every byte.
+    Digest,
+}
+
 impl SnapshotFile {
     /// Opens and fully verifies a file.
     pub(crate) fn open(path: &Path, group: GroupId, keys: Option<&DataKeys>) -> io::Result<Self> {
-        Self::verify(path, file::open(path, keys)?, group).map_err(|error| file::name_damage(path, error))
+        Self::verify(path, file::open(path, keys)?, group, Check::Digest)
+            .map_err(|error| file::name_damage(path, error))
     }
 
-    fn verify(path: &Path, content: Stream, group: GroupId) -> io::Result<Self> {
+    fn verify(path: &Path, content: Stream, group: GroupId, check: Check) -> io::Result<Self> {
         let length = content.length();
         let mut file = content.reader(0..length);
         let damaged = |why: String| io::Error::new(io::ErrorKind::InvalidData, why);
@@ -88,16 +99,15 @@ impl SnapshotFile {
         let mut record = vec![0; record_bytes as usize];
         file.read_exact(&mut record)?;
 
-        let mut digest = Sha256::new();
-        let mut reader = BufReader::with_capacity(1 << 20, content.reader(0..length));
-        io::copy(&mut (&mut reader).take(length - 32), &mut HashWriter(&mut digest, io::sink()))?;
-        let mut expected = [0; 32];
-        reader.read_exact(&mut expected)?;
-        if digest.finalize()[..] != expected {
+        let mut trailer = content.reader(length - TRAILER_BYTES..length);
+        let mut state_bytes = [0; 8];
+        let mut digest = [0; 32];
+        trailer.read_exact(&mut state_bytes)?;
+        trailer.read_exact(&mut digest)?;
+        if check == Check::Digest && digest_of(content.reader(0..length - 32))? != digest {
             return Err(damaged("the digest does not match".to_owned()));
         }
-        let mut state_bytes = [0; 8];
-        content.reader(length - TRAILER_BYTES..length).read_exact(&mut state_bytes)?;
+
         let state_bytes = u64::from_le_bytes(state_bytes);
         let state_at = FIXED_BYTES + u64::from(record_bytes);
         if state_at + state_bytes + TRAILER_BYTES != length {
@@ -107,7 +117,7 @@ impl SnapshotFile {
             postcard::from_bytes(&record).map_err(|error| damaged(format!("the record does not decode: {error}")))?;
         let (last_log_id, last_membership) = record.into_parts()?;
         let meta = SnapshotMeta { last_log_id, last_membership };
-        Ok(Self { path: path.to_owned(), content, meta, state_at, state_bytes, digest: expected })
+        Ok(Self { path: path.to_owned(), content, meta, state_at, state_bytes, digest })
     }
 
     pub(crate) fn meta(&self) -> &SnapshotMeta {
@@ -139,6 +149,12 @@ impl SnapshotFile {
     }
 }
 
+fn digest_of(input: impl Read) -> io::Result<[u8; 32]> {
+    let mut digest = Sha256::new();
+    io::copy(&mut BufReader::with_capacity(1 << 20, input), &mut HashWriter(&mut digest, io::sink()))?;
+    Ok(digest.finalize().into())
+}
+
 struct HashWriter<'a, W>(&'a mut Sha256, W);
 
 impl<W: Write> Write for HashWriter<'_, W> {
@@ -159,6 +175,8 @@ pub(crate) struct Snapshots {
     dir: PathBuf,
     /// The newest complete snapshot, used for restarts and for lagging followers.
     current: Mutex<Option<PathBuf>>,
+    /// Whether a transfer has met damage since the current snapshot was last verified.
+    is_suspect: AtomicBool,
     next_temp: AtomicU64,
     keys: Option<Arc<DataKeys>>,
     incoming: IncomingSnapshots,
@@ -182,7 +200,15 @@ impl Snapshots {
             }
         }
         let incoming = IncomingSnapshots::new(group, dir.clone(), keys.clone());
-        Ok(Arc::new(Self { group, dir, current: Mutex::new(current), next_temp: AtomicU64::new(0), keys, incoming }))
+        Ok(Arc::new(Self {
+            group,
+            dir,
+            current: Mutex::new(current),
+            is_suspect: AtomicBool::new(false),
+            next_temp: AtomicU64::new(0),
+            keys,
+            incoming,
+        }))
     }
 
     pub(crate) fn incoming(&self) -> &IncomingSnapshots {
@@ -194,13 +220,70 @@ impl Snapshots {
         self.dir.join(format!("{}.tmp", self.next_temp.fetch_add(1, Ordering::Relaxed)))
     }
 
+    /// Opens and fully verifies the current snapshot.
     pub(crate) fn current(&self) -> io::Result<Option<SnapshotFile>> {
+        self.open_current(Check::Digest)
+    }
+
+    /// Opens the current snapshot, which was verified when it became current. A leader does so for every attempt to
+    /// reach a stopped follower, and applies no entry meanwhile, so it reads the whole file only on suspicion.
+    pub(crate) fn reopen(&self) -> io::Result<Option<SnapshotFile>> {
+        let is_suspect = self.is_suspect.swap(false, Ordering::Relaxed);
+        self.open_current(if is_suspect { Check::Digest } else { Check::Layout })
+    }
+
+    /// Makes the next [`Self::reopen`] verify the digest.
+    pub(crate) fn suspect_damage(&self) {
+        self.is_suspect.store(true, Ordering::Relaxed);
+    }
+
+    fn open_current(&self, check: Check) -> io::Result<Option<SnapshotFile>> {
         let current = self.current.lock();
         let Some(path) = current.clone() else { return Ok(None) };
         // Open it under the lock, so that its key is not destroyed in between.
         let content = file::open(&path, self.keys.as_deref())?;
         drop(current);
-        SnapshotFile::verify(&path, content, self.group).map(Some).map_err(|error| file::name_damage(&path, error))
+        SnapshotFile::verify(&path, content, self.group, check)
+            .map(Some)
+            .map_err(|error| file::name_damage(&path, error))
+    }
+
+    /// The bytes of all files but the current snapshot: the one before it, and unfinished ones. Blocks.
+    pub(crate) fn spare_bytes(&self) -> io::Result<u64> {
+        let current = self.current.lock();
+        let mut bytes = 0;
+        for item in fs::read_dir(&self.dir)? {
+            let item = item?;
+            if Some(item.path()) != *current {
+                // An unfinished file may be gone already.
+                bytes += item.metadata().map_or(0, |file| file.len());
+            }
+        }
+        Ok(bytes)
+    }
+
+    /// Removes the snapshots before the current one, and an interrupted transfer. Blocks.
+    pub(crate) fn remove_spares(&self) -> io::Result<()> {
+        self.incoming.remove_partial()?;
+        let current = self.current.lock();
+        let older = list_files(&self.dir, "snap")?.into_iter().filter(|path| Some(path) < current.as_ref());
+        for path in older {
+            fs::remove_file(path)?;
+        }
+        Ok(())
+    }
+
+    /// Checks that `bytes` more fit the disk, if necessary without the spare files. Blocks.
+    pub(crate) fn make_room(&self, bytes: u64) -> io::Result<()> {
+        let fits = || FileSystem::of(&self.dir).map(|disk| disk.free_bytes.saturating_sub(SLACK_BYTES) >= bytes);
+        if fits()? {
+            return Ok(());
+        }
+        self.remove_spares()?;
+        if fits()? {
+            return Ok(());
+        }
+        Err(io::Error::new(io::ErrorKind::StorageFull, format!("the disk has no room for its {bytes} bytes")))
     }
 
     /// The last index of the newest file, valid or not.
@@ -331,6 +414,13 @@ impl Snapshots {
     }
 }
 
+/// The size that a state would have in a snapshot. Blocks.
+pub(crate) fn count_bytes(state: Box<dyn SnapshotWriter>) -> io::Result<u64> {
+    let mut counted = Counted { out: io::sink(), bytes: 0 };
+    state.write_to(&mut counted)?;
+    Ok(counted.bytes)
+}
+
 struct Counted<W> {
     out: W,
     bytes: u64,
@@ -407,6 +497,31 @@ mod tests {
         assert_eq!(current.meta().last_log_id, Some(log_id(1, 11)));
         let left: Vec<_> = fs::read_dir(dir.path().join("s")).unwrap().collect();
         assert_eq!(left.len(), 2, "{left:?}");
+    }
+
+    #[test]
+    fn a_snapshot_that_does_not_fit_is_refused_and_costs_only_the_spare() {
+        let dir = tempfile::tempdir().unwrap();
+        let snapshots = Snapshots::open(dir.path().to_owned(), GroupId(7), None).unwrap();
+        let older = write(&snapshots, 1, b"older");
+        write(&snapshots, 2, b"newer");
+        snapshots.make_room(1).unwrap();
+        assert_eq!(snapshots.spare_bytes().unwrap(), older.length());
+
+        assert_eq!(snapshots.make_room(u64::MAX).unwrap_err().kind(), io::ErrorKind::StorageFull);
+        assert_eq!(snapshots.spare_bytes().unwrap(), 0);
+        assert_eq!(read(&snapshots.current().unwrap().unwrap()), b"newer");
+    }
+
+    #[test]
+    fn a_reopened_snapshot_is_read_in_full_only_on_suspicion() {
+        let dir = tempfile::tempdir().unwrap();
+        let snapshots = Snapshots::open(dir.path().to_owned(), GroupId(7), None).unwrap();
+        let written = write(&snapshots, 1, b"state");
+        File::options().write(true).open(&written.path).unwrap().write_all_at(b"x", written.state_at).unwrap();
+        assert_eq!(snapshots.reopen().unwrap().unwrap().identity(), written.identity());
+        snapshots.suspect_damage();
+        assert_eq!(snapshots.reopen().unwrap_err().kind(), io::ErrorKind::InvalidData);
     }
 
     #[test]

@@ -67,6 +67,8 @@ impl Database {
         let sync = Arc::clone(&config.disk);
         let flush = move || {
             flushed.flush()?;
+            // Each flush retires a buffer of 512 KiB, and a thread frees none until it has retired 64 objects.
+            sled::pin().flush();
             sync.sync_data(&file)
         };
         let journal = Contents::open(dir)?;

@@ -22,7 +22,7 @@ const PIPELINE: usize = 16;
 const NOTICE_DELAY: Duration = Duration::from_millis(2);
 
 type Request = AppendEntriesRequest<Types>;
-type Reply = Result<AppendResult<Types>, RPCError<Types>>;
+pub(super) type Reply = Result<AppendResult<Types>, RPCError<Types>>;
 
 /// The position that a follower has reached when it accepts all of `request`.
 pub(super) fn last_of(request: &Request) -> Option<LogId> {

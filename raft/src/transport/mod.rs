@@ -4,6 +4,7 @@
 //! | module | responsibility |
 //! | --- | --- |
 //! | `network`, `appends` | openraft's network on top of links |
+//! | `cutoff` | giving up on a slow follower's appends |
 //! | `link` | the calling end of a link |
 //! | `service` | the serving end |
 //! | `handshake`, `messages`, `refusals` | what the two ends exchange |
@@ -12,6 +13,7 @@
 
 mod appends;
 mod batching;
+pub(crate) mod cutoff;
 mod handshake;
 pub(crate) mod link;
 pub(crate) mod messages;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::Stream;
+use futures::{Stream, StreamExt};
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{RPCOption, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
@@ -18,12 +18,13 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::Semaphore;
 
+use super::cutoff::Cutoff;
 use super::link::{Link, LinkError, Links};
 use super::messages::{AppendReply, VoteCall, decode, encode};
 use super::{appends, pb, snapshots};
 use crate::config::Timing;
 use crate::ids::{GroupId, RaftNodeId};
-use crate::store::snapshot::SnapshotFile;
+use crate::store::snapshot::{SnapshotFile, Snapshots};
 use crate::types::{Snapshot, Types, Vote};
 
 /// Creates a group's connections to its peers.
@@ -33,6 +34,8 @@ pub(crate) struct Network {
     pub(crate) timing: Timing,
     /// Limits concurrent outgoing snapshots across all groups.
     pub(crate) snapshot_permits: Arc<Semaphore>,
+    pub(crate) snapshots: Arc<Snapshots>,
+    pub(crate) cutoff: Cutoff,
 }
 
 impl RaftNetworkFactory<Types> for Network {
@@ -48,6 +51,8 @@ impl RaftNetworkFactory<Types> for Network {
             links: Arc::clone(&self.links),
             timing: self.timing,
             snapshot_permits: Arc::clone(&self.snapshot_permits),
+            snapshots: Arc::clone(&self.snapshots),
+            cutoff: self.cutoff.clone(),
         }
     }
 }
@@ -61,6 +66,8 @@ pub(crate) struct PeerNetwork {
     pub(super) links: Arc<Links>,
     timing: Timing,
     pub(super) snapshot_permits: Arc<Semaphore>,
+    pub(super) snapshots: Arc<Snapshots>,
+    cutoff: Cutoff,
 }
 
 impl PeerNetwork {
@@ -135,6 +142,7 @@ impl RaftNetworkV2<Types> for PeerNetwork {
         let limit = if is_heartbeat { self.timing.election_min } else { self.timing.election_max };
         let this = &*self;
         let replies = appends::pipeline(input, move |request| this.append(request, limit));
+        let replies = replies.map(move |reply| if is_heartbeat { reply } else { this.cutoff.check(reply) });
         Box::pin(async move { Ok(Box::pin(replies) as BoxStream<'s, _>) })
     }
 

@@ -120,11 +120,17 @@ async fn send_once(
     let reading = tokio::task::spawn_blocking(move || read_parts(group, start, bytes, &parts));
     let answer = client.send_snapshot(ReceiverStream::new(stream)).await;
     // The reader stops when the stream is dropped. Report its error first, as the root cause.
-    reading.await.map_err(io::Error::other).flatten().map_err(|error| network(&error))?;
+    if let Err(error) = reading.await.map_err(io::Error::other).flatten() {
+        to.snapshots.suspect_damage();
+        return Err(network(&error).into());
+    }
     let retryable = |error| AttemptError { error, retry_offset: Some(offset) };
     let answer = answer.map_err(|status| retryable(unreachable(&status)))?.into_inner();
     match answer.refusal {
-        Some(refusal) if refusal.reason() == pb::Reason::Damaged => Err(retryable(unreachable(&refusal.explain()))),
+        Some(refusal) if refusal.reason() == pb::Reason::Damaged => {
+            to.snapshots.suspect_damage();
+            Err(retryable(unreachable(&refusal.explain())))
+        }
         Some(refusal) => Err(unreachable(&refusal.explain()).into()),
         None => decode(&answer.body).map_err(|error| network(&error).into()),
     }
@@ -188,8 +194,12 @@ pub(super) async fn receive(
         pb::Reason::Stopped
     };
     let guard = snapshots.incoming().lock().await.ok_or(pb::Reason::Busy)?;
-    let begun = blocking(move || snapshots.incoming().begin(guard, snapshot_id, start.offset)).await;
-    let mut transfer = begun.map_err(stopped)?.ok_or(pb::Reason::Damaged)?;
+    let begin = move || {
+        let transfer = snapshots.incoming().begin(guard, snapshot_id, start.offset)?;
+        snapshots.make_room(start.length.saturating_sub(start.offset))?;
+        Ok(transfer)
+    };
+    let mut transfer = blocking(begin).await.map_err(stopped)?.ok_or(pb::Reason::Damaged)?;
     loop {
         let part = timeout(CHUNK_DEADLINE, parts.message()).await;
         let Ok(Ok(Some(part))) = part else { return Err(pb::Reason::Damaged) };

@@ -13,25 +13,25 @@ use std::sync::{Condvar, Mutex};
 use crate::cluster::{GROUP, Ledger, TIMEOUT, command, test_config, test_deadline, until};
 
 #[derive(Clone, Copy, PartialEq)]
-enum DiskMode {
+pub(crate) enum DiskMode {
     Healthy,
     Stuck,
     Broken,
 }
 
 /// A disk whose syncs can be held up or made to fail.
-struct FaultyDisk {
+pub(crate) struct FaultyDisk {
     mode: Mutex<DiskMode>,
     changed: Condvar,
     sync_count: std::sync::atomic::AtomicU64,
 }
 
 impl FaultyDisk {
-    fn new() -> Arc<Self> {
+    pub(crate) fn new() -> Arc<Self> {
         Arc::new(Self { mode: Mutex::new(DiskMode::Healthy), changed: Condvar::new(), sync_count: 0.into() })
     }
 
-    fn set(&self, mode: DiskMode) {
+    pub(crate) fn set(&self, mode: DiskMode) {
         *self.mode.lock().unwrap() = mode;
         self.changed.notify_all();
     }

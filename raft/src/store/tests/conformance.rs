@@ -164,7 +164,7 @@ impl StoreBuilder<Types, Reopened, Replica, tempfile::TempDir> for Builder {
         let config = HostConfig { log_cache_bytes: 8 << 20, ..HostConfig::new(RaftNodeId(1), dir.path().join("node")) };
         let snapshots = Snapshots::open(dir.path().join("snapshots"), GROUP, None).unwrap();
         let log = Reopened::new(config, Arc::clone(&self.0));
-        Ok((dir, log, Replica::new(Cell::new(Counter::default()), snapshots)))
+        Ok((dir, log, Replica::new(Cell::new(Counter::default()), snapshots, Arc::new(crate::UnknownMemory))))
     }
 }
 
