@@ -4,6 +4,7 @@ use crate::{
     blocks::{cache, engine, keys, metric, store},
     trust::{Authority, DAY},
 };
+use futures::future::try_join_all;
 use quarry_admin::scrape::get;
 use quarry_client::{Key, Namespace, ObjectsSpec, Pin, PinError, Unuploaded, with_deadline};
 use quarry_tests::{
@@ -37,36 +38,42 @@ async fn warnings(cluster: &TestCluster) -> String {
 /// Puts one MiB, and pins every second value of it.
 async fn put_and_pin(values: &Namespace, round: u32) -> Result<Pin, PinError> {
     let keys = [0, 1, 2, 3].map(|number| Key::new(format!("{round}-{number}")).unwrap());
-    for key in &keys {
-        values.put(key, vec![7; VALUE_BYTES]).await.unwrap();
-    }
+    try_join_all(keys.iter().map(|key| values.put(key, vec![7; VALUE_BYTES]))).await.unwrap();
     let pinned = Vec::from_iter(keys.into_iter().step_by(2));
-    // The client repeats a refused pin until its deadline.
-    with_deadline(Instant::now() + Duration::from_secs(5), values.pin(&pinned, PIN_MAX)).await
+    values.pin(&pinned, PIN_MAX).await
 }
 
 #[tokio::test]
 async fn sparse_pins_stop_once_a_neighbour_lacks_room_and_health_names_their_namespace() {
     let cluster = cache(1, 64 * MIB).await;
     let (neighbour, _) = engine(&cluster).await;
-    store(&neighbour, 0..32, &[VALUE_BYTES], None).await;
     let greedy = create_namespace(&cluster.patient_client().await, 1, None).await;
     let name = &greedy.info().name;
 
+    // Without a neighbour in need, pins may pass the limit of 48 MiB.
     let mut pins = Vec::new();
-    for round in 0.. {
-        match put_and_pin(&greedy, round).await {
-            Ok(pin) => pins.push(pin),
-            Err(PinError::TooMany { resource, .. }) if resource.contains("another namespace lacks room") => break,
-            Err(other) => panic!("{other}"),
-        }
+    for round in 0..50 {
+        pins.push(put_and_pin(&greedy, round).await.unwrap());
     }
     let held = metric(&cluster, "quarry_meta_namespace_held_by_pins_bytes", &[("namespace", name)]).await;
-    assert!(held > (48 * MIB) as f64, "pins pass the limit until the neighbour is evicted: {held}");
+    assert!(held > (48 * MIB) as f64, "{held}");
     assert!(warnings(&cluster).await.contains(&format!("the largest user is namespace {name}")));
 
-    store(&neighbour, 32..36, &[VALUE_BYTES], None).await;
-    assert_eq!(neighbour.lookup(&keys(32..36), None).await.ok, [true; 4]);
+    // These 16 MiB do not fit beside the pins.
+    for first in (0..64).step_by(4) {
+        store(&neighbour, first..first + 4, &[VALUE_BYTES], None).await;
+    }
+    // A value of another size lies in a slab that has no pin yet.
+    greedy.put("small", "value").await.unwrap();
+    let key = [Key::new("small").unwrap()];
+    // The client repeats a refused pin every second until its deadline.
+    match with_deadline(Instant::now() + Duration::from_secs(3), greedy.pin(&key, PIN_MAX)).await {
+        Err(PinError::TooMany { resource, .. }) => assert!(resource.contains("another namespace lacks room")),
+        other => panic!("{:?}", other.map(drop)),
+    }
+
+    store(&neighbour, 64..68, &[VALUE_BYTES], None).await;
+    assert_eq!(neighbour.lookup(&keys(64..68), None).await.ok, [true; 4]);
     pins[0].renew(PIN_MAX).await.unwrap();
     assert!(pins[0].get("0-0").await.unwrap().is_some());
 }
