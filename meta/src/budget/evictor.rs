@@ -6,11 +6,14 @@
 use crate::{groups::Groups, replica::hosted::PROPOSAL_TIMEOUT, shard::HostedShard};
 use quarry_meta_state::{
     Feature,
-    shard::{Ages, ShardCommand},
+    shard::{
+        Ages, ShardCommand,
+        metadata::{Account, Part},
+    },
 };
 use quarry_raft::Term;
 use quarry_wire::ids::NamespaceId;
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{cmp::Reverse, sync::Arc, time::Duration};
 use tokio::{
     task::spawn_blocking,
     time::{Instant, sleep, timeout},
@@ -35,64 +38,68 @@ pub(crate) async fn run_evictor(groups: Arc<Groups>, index: usize) {
         let began = Instant::now();
         let term = shard.hosted.leads().ok();
         ages.take_if(|(known, _)| Some(*known) != term);
-        if let Some(term) = term {
-            let excess = evict_from_disks(shard, excess(shard)).await;
-            if !excess.is_empty() {
-                shard.settle_leases(term).await;
-                let (_, ages) = ages.get_or_insert_with(|| (term, Ages::new(shard.leases.inherited())));
-                evict_from_memory(shard, &excess, ages).await;
-            }
+        let over = if term.is_some() { over_their_limits(shard) } else { Vec::new() };
+        if let Some(term) = term
+            && !over.is_empty()
+        {
+            shard.settle_leases(term).await;
+            let (_, ages) = ages.get_or_insert_with(|| (term, Ages::new(shard.leases.inherited())));
+            run_round(shard, &over, ages).await;
         }
         sleep(began.elapsed().clamp(PAUSE, IDLE_POLL)).await;
     }
 }
 
-/// The bytes that each namespace should free now.
-fn excess(shard: &HostedShard) -> BTreeMap<NamespaceId, u64> {
-    let Some(budget) = shard.admission.budget() else { return BTreeMap::new() };
+/// The namespaces that should evict now, the largest first.
+fn over_their_limits(shard: &HostedShard) -> Vec<(NamespaceId, Account)> {
+    let Some(budget) = shard.admission.budget() else { return Vec::new() };
     shard.hosted.read(|state| {
         if !state.supports(Feature::MetadataBudget) || !budget.is_near(state.metadata()) {
-            return BTreeMap::new();
+            return Vec::new();
         }
         let mut over = Vec::from_iter(state.accounts(budget).filter(|(_, account)| account.excess() > 0));
-        // After an upgrade or a cut of the budget, even the smallest namespace is over its limit, until the large ones
-        // have shrunk.
-        let largest = over.iter().map(|(_, account)| account.own.cached).max().unwrap_or(0);
-        over.retain(|(_, account)| account.own.cached >= largest / 2 || !account.is_small());
-        over.into_iter()
-            .map(|(namespace, account)| (namespace, account.excess() + account.own.cached / BATCH_DIVISOR))
-            .collect()
+        over.sort_by_key(|(_, account)| Reverse(Part::Records.of(account.own)));
+        over
     })
 }
 
-/// Returns the excess of the namespaces that had no disk entry to give up.
-async fn evict_from_disks(shard: &HostedShard, excess: BTreeMap<NamespaceId, u64>) -> BTreeMap<NamespaceId, u64> {
-    let mut left = BTreeMap::new();
-    for (namespace, bytes) in excess {
-        let Ok(term) = shard.hosted.leads() else { break };
-        let state = shard.hosted.frozen();
-        // The task is cancelled only when the runtime shuts down.
-        let commands = spawn_blocking(move || state.disk_victims(namespace, bytes)).await.unwrap_or_default();
-        if commands.is_empty() {
-            left.insert(namespace, bytes);
-        }
-        for command in commands {
-            let deadline = Instant::now() + PROPOSAL_TIMEOUT;
-            if let Err(refusal) = shard.hosted.propose_in(term, ShardCommand::Tier(command), deadline).await {
-                tracing::debug!(shard = shard.id.0, %refusal, "disk entries not evicted");
-                break;
-            }
-        }
-    }
-    left
-}
-
-async fn evict_from_memory(shard: &HostedShard, excess: &BTreeMap<NamespaceId, u64>, ages: &mut Ages) {
-    let Ok(now) = shard.hosted.log_now() else { return };
-    let batches = shard.hosted.frozen().metadata_victims(excess, now, ages, |slab| shard.leases.of(slab));
-    for victims in batches {
-        if !shard.evict(victims).await {
+/// After an upgrade or a cut of the budget, small namespaces are over their limit too. They are spared for as long as one
+/// of twice their size can evict, because that raises their limit.
+async fn run_round(shard: &HostedShard, over: &[(NamespaceId, Account)], ages: &mut Ages) {
+    let mut largest_evicting = 0;
+    for (namespace, account) in over {
+        let size = Part::Records.of(account.own);
+        if size < largest_evicting / 2 {
             return;
         }
+        let bytes = account.excess() + account.own.cached / BATCH_DIVISOR;
+        if evict_from_disks(shard, *namespace, bytes).await || evict_from_memory(shard, *namespace, bytes, ages).await {
+            largest_evicting = largest_evicting.max(size);
+        }
     }
+}
+
+/// Returns whether it has found victims.
+async fn evict_from_disks(shard: &HostedShard, namespace: NamespaceId, bytes: u64) -> bool {
+    let state = shard.hosted.frozen();
+    // The task is cancelled only when the runtime shuts down.
+    let commands = spawn_blocking(move || state.disk_victims(namespace, bytes)).await.unwrap_or_default();
+    let has_victims = !commands.is_empty();
+    for command in commands {
+        if let Err(refusal) = shard.hosted.propose(ShardCommand::Tier(command), Instant::now() + PROPOSAL_TIMEOUT).await
+        {
+            tracing::debug!(shard = shard.id.0, %refusal, "disk entries not evicted");
+            break;
+        }
+    }
+    has_victims
+}
+
+/// Returns whether it has found victims.
+async fn evict_from_memory(shard: &HostedShard, namespace: NamespaceId, bytes: u64, ages: &mut Ages) -> bool {
+    let Ok(now) = shard.hosted.log_now() else { return false };
+    let victims = shard.hosted.frozen().metadata_victims(namespace, bytes, now, ages, |slab| shard.leases.of(slab));
+    let has_victims = !victims.is_empty();
+    shard.evict(victims).await;
+    has_victims
 }

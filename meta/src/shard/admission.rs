@@ -30,8 +30,8 @@ use tokio::time::{Instant, sleep_until};
 
 /// One grant reserves at most 1/N of the budget, so that idle writers hold little of it.
 const GRANT_DIVISOR: u64 = 128;
-/// An admitted grant may always have this many slots.
-const SLOTS_MIN: u32 = 8;
+/// An admitted grant may always have this many slots. The outcomes of smaller slabs would soon slow their writer.
+const SLOTS_MIN: u32 = 32;
 /// A paced request that would wait longer returns to its client, which repeats it.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 

@@ -23,7 +23,7 @@ async fn the_smallest_voters_budget_only_warns_until_the_upgrade_and_then_evicts
     let cluster = Cluster::with(1, |config| {
         steady(config);
         as_updated(config);
-        config.metadata_budget = Some(if config.node == NodeId(3) { 400_000 } else { 1 << 30 });
+        config.metadata_budget = Some(if config.node == NodeId(3) { 60_000 } else { 1 << 30 });
     })
     .await;
     let node = DataNode::join(&cluster, 11).await;
@@ -31,7 +31,7 @@ async fn the_smallest_voters_budget_only_warns_until_the_upgrade_and_then_evicts
     let greedy = Writer::new(&cluster.create_namespace("greedy", 1).await);
     let kept = fill_slab(&cluster, &node, &modest, 0).await;
     let oldest = fill_slab(&cluster, &node, &greedy, 0).await;
-    for number in 1..50 {
+    for number in 1..7 {
         fill_slab(&cluster, &node, &greedy, number).await;
     }
     for meta in cluster.running() {
@@ -45,7 +45,7 @@ async fn the_smallest_voters_budget_only_warns_until_the_upgrade_and_then_evicts
             (3, true, false, "greedy")
         );
     }
-    fill_slab(&cluster, &node, &greedy, 50).await;
+    fill_slab(&cluster, &node, &greedy, 7).await;
     assert_eq!(present(&cluster, &greedy, &oldest).await, [true; 8]);
 
     cluster

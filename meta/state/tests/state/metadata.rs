@@ -108,6 +108,13 @@ fn a_cache_evicts_before_it_is_refused() {
 }
 
 #[test]
+fn a_durable_namespace_is_not_full_while_evicting_its_copies_makes_room() {
+    let own = Usage { durable: 40 * MIB, cached: 20 * MIB, ..Usage::default() };
+    let account = Account { budget: BUDGET, own, total: own };
+    assert!(account.room(Part::Records) == 0 && account.excess() > 0 && !account.is_full());
+}
+
+#[test]
 fn kept_outcomes_slow_only_their_writer_and_evict_nothing() {
     let modest = Usage { cached: 10 * MIB, outcomes: MIB, ..Usage::default() };
     for (mib, has_room) in [(12, true), (40, false)] {

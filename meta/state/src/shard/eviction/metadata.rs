@@ -18,33 +18,31 @@ const SLABS_MAX: usize = 256;
 const BYTES_MAX: u64 = 4 << 20;
 
 impl Shard {
-    /// For each namespace in `excess`, the least recently used slabs that have that many bytes of metadata.
+    /// The least recently used slabs of `namespace` that have `bytes` of metadata.
     pub fn metadata_victims(
         &self,
-        excess: &BTreeMap<NamespaceId, u64>,
+        namespace: NamespaceId,
+        bytes: u64,
         now: LogTime,
         ages: &mut Ages,
         uses: impl Fn(Ordinal) -> SlabUse,
-    ) -> Vec<Vec<GrantId>> {
+    ) -> Vec<GrantId> {
         let view = self.slab_view();
+        let scope = Scope::Namespace(namespace);
         // A namespace keeps its queue between its rounds, because a new queue costs a visit of all slabs.
-        ages.follow(&view, &self.used.keys().copied().collect());
-        let mut batches = Vec::new();
-        for (namespace, bytes) in excess.iter().filter(|(namespace, _)| self.used.contains_key(namespace)) {
-            let scope = Scope::Namespace(*namespace);
-            ages.fill(&view, [scope].into_iter(), now, &uses);
-            let window = ages.window(&view, scope, Depth { slabs: SLABS_MAX, ..Depth::default() }, now, &uses);
-            let mut left = BYTES_MAX.min(*bytes);
-            let mut victims = Vec::new();
-            for candidate in view.candidates_by_wait(&BTreeMap::from([(scope, window)]), now, REACTION, &uses) {
-                if left == 0 || victims.len() == SLABS_MAX {
-                    break;
-                }
-                victims.push(candidate.slab.grant.id);
-                left = left.saturating_sub(candidate.slab.usage().cached);
+        ages.follow(&view, &self.namespaces.keys().copied().filter(|id| !self.is_deleted(*id)).collect());
+        ages.fill(&view, [scope].into_iter(), now, &uses);
+        let window = ages.window(&view, scope, Depth { slabs: SLABS_MAX, ..Depth::default() }, now, &uses);
+
+        let mut left = BYTES_MAX.min(bytes);
+        let mut victims = Vec::new();
+        for candidate in view.candidates_by_wait(&BTreeMap::from([(scope, window)]), now, REACTION, &uses) {
+            if left == 0 || victims.len() == SLABS_MAX {
+                break;
             }
-            batches.push(victims);
+            victims.push(candidate.slab.grant.id);
+            left = left.saturating_sub(candidate.slab.usage().cached);
         }
-        batches
+        victims
     }
 }

@@ -128,13 +128,9 @@ impl Account {
     /// Whether the namespace is at its limit with the records that eviction cannot free.
     #[must_use]
     pub fn is_full(&self) -> bool {
-        self.own.durable > self.eviction_limit()
-    }
-
-    /// Whether the namespace would evict nothing if the reserve were free.
-    #[must_use]
-    pub const fn is_small(&self) -> bool {
-        Part::Records.of(self.own) <= self.budget.small_bytes() / REFUSE_FACTOR * EVICT_FACTOR
+        let total = Usage { cached: self.total.cached - self.own.cached, ..self.total };
+        let after_eviction = Self { total, ..*self };
+        self.own.durable > after_eviction.eviction_limit()
     }
 
     /// Whether the namespace's requests are paced, so that their outcomes expire before they would be refused.
