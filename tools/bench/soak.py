@@ -67,20 +67,22 @@ class Soak:
 
     def run(self) -> None:
         self.load()
-        assert self.refusals(), "the metadata budget was never reached"
-        for team in self.greedy:
-            assert team.steps, f"no step of the team {team.name} has succeeded"
-
-        if self.seconds < LEVEL_SECONDS_MIN:
-            self.say("the run is too short to judge whether memory and folders level off")
-        elif problem := growth("memory", self.memory) or growth("folders", self.folders):
-            raise AssertionError(problem)
+        # The last restart must not count as growth.
+        problem = growth("memory", self.memory) or growth("folders", self.folders)
 
         self.finish(self.threads.submit(faults.restart_all, self.cluster))
         self.finish(self.threads.submit(self.modest.do_round))
         self.say("all meta nodes were killed and are back")
+
         for log in Path().glob("*.log"):
             assert "panicked at" not in log.read_text(errors="replace"), f"node {log.stem} has panicked"
+        for team in self.greedy:
+            assert team.steps, f"no step of the team {team.name} has succeeded"
+        assert self.refusals(), "the metadata budget was never reached"
+        if self.seconds < LEVEL_SECONDS_MIN:
+            self.say("the run is too short to judge whether memory and folders level off")
+        else:
+            assert not problem, problem
 
     def load(self) -> None:
         ended = Event()
