@@ -1,14 +1,15 @@
 //! A meta node whose disk fills up.
 
 use crate::health_says;
-use quarry_client::PutError;
+use quarry_client::{Options, PutError};
 use quarry_tests::{
     Signal, TestCluster,
     cluster::{create_namespace, fresh_name},
     network::{is_inside, network},
     soon,
+    wait::patiently,
 };
-use std::{fs, path::Path};
+use std::{fs, path::Path, time::Duration};
 
 /// Adds a file to `disk` that leaves only `free_mib`.
 fn fill(disk: &Path, free_mib: u64) {
@@ -43,9 +44,13 @@ async fn a_filling_disk_warns_then_stops_growth_until_it_has_room() {
     fill(disk, 12);
     health_says(&cluster, "its disk is almost full").await;
     // A new client has no open grant, whose commits would still pass.
-    let put = async || cluster.client().await.namespace(&values.info().name).await.unwrap().put("new", "value").await;
-    let refusal = soon("a put is refused", async || put().await.err()).await;
-    assert!(matches!(refusal, PutError::NoSpace { .. }) && refusal.to_string().contains("disk"), "{refusal}");
+    let put = async || {
+        let client = cluster.client_with(Options { timeout: Duration::from_secs(2), ..Options::default() }).await;
+        patiently(client.namespace(&values.info().name)).await.unwrap().put("new", "value").await
+    };
+    let refused = async || put().await.err().filter(|error| matches!(error, PutError::NoSpace { .. }));
+    let refusal = soon("a put is refused", refused).await;
+    assert!(refusal.to_string().contains("disk"), "{refusal}");
 
     cluster.kill(cramped, Signal::KILL).await.unwrap();
     cluster.restart(cramped).unwrap();

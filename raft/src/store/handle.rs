@@ -18,7 +18,7 @@ use super::format::{FORMAT_WITHOUT_JOURNAL, FormatRecord, check_format, write_fo
 use super::journal::Body;
 use super::removal::remove_batch;
 use super::startup::Database;
-use super::{disk, keys, salvage};
+use super::{disk, keys, salvage, shrink};
 use crate::config::HostConfig;
 use crate::error::{IoContext, RaftError};
 use crate::folder::generation::Generation;
@@ -68,9 +68,8 @@ impl Store {
         };
         let converting = || format!("encrypt the log in {}", dir.display());
         let plain_log = list.filter(|list| list.has_plain_log).zip(data_keys.as_deref());
-        if plain_log.is_some() {
-            convert::settle(&dir).context(converting)?;
-        }
+        let replacing = || format!("replace the log database in {}", dir.display());
+        convert::settle(&dir).context(replacing)?;
         let mut database = open(format != FORMAT_WITHOUT_JOURNAL)?;
         if let Some((list, keys)) = plain_log {
             tracing::info!(dir = %dir.display(), "encrypting the log");
@@ -81,6 +80,11 @@ impl Store {
         } else if format == FORMAT_WITHOUT_JOURNAL {
             // Builds without a journal must no longer open this folder.
             write_format(&dir, config.node, generation, None)?;
+        }
+        if shrink::is_worthwhile(config, &database).context(replacing)? {
+            tracing::info!(dir = %dir.display(), "shrinking the log database");
+            shrink::replace_log(config, database).context(replacing)?;
+            database = open(true)?;
         }
         let Database { log, meta, journal, db } = database;
         let backend = Backend::Folder { journal: Mutex::new(journal), db, _lock: lock };

@@ -24,6 +24,7 @@
 //! | `database`, `keys`, `removal` | the database and its contents |
 //! | `snapshot`, `incoming`, `file` | snapshot files |
 //! | `encryption` | data keys, and rewriting under a new one |
+//! | `shrink` | returning the database's unused space at startup |
 //! | `salvage` | reading a damaged folder |
 //! | `disk` | file operations that survive a power cut, and free space |
 
@@ -41,6 +42,7 @@ pub(crate) mod keys;
 pub(crate) mod log;
 mod removal;
 mod salvage;
+mod shrink;
 pub(crate) mod snapshot;
 mod startup;
 #[cfg(test)]

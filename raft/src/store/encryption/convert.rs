@@ -52,26 +52,10 @@ pub(in crate::store) fn replace_log(config: &HostConfig, mut database: Database,
     step_done();
     let database = Database::open(config, true, Some(keys))?;
     step_done();
-    copy(config, &database, keys)?;
-    drop(database);
-    step_done();
-    disk::rename(&config.dir.join(LOG), &config.dir.join(OLD))?;
-    step_done();
-    settle(&config.dir)
+    replace_by_copy(config, database, |from, log| encrypt_entries(from, log, keys))
 }
 
-fn copy(config: &HostConfig, from: &Database, keys: &DataKeys) -> io::Result<()> {
-    let path = config.dir.join(NEXT);
-    disk::create_dir_all(&path)?;
-    // Opening the database under its final name warns if this is not supported.
-    disk::sync_each_write(&path.join("db"))?;
-    let db = open_database(&path, config.log_cache_bytes)?;
-    let log = Tree::Sled(db.open_tree("log")?);
-    let meta = Tree::Sled(db.open_tree("meta")?);
-    for item in from.meta.all() {
-        let (key, value) = item?;
-        meta.insert(key, value)?;
-    }
+fn encrypt_entries(from: &Database, log: &Tree, keys: &DataKeys) -> io::Result<()> {
     let key = keys.current();
     let mut next = Some(LOG_START);
     while let Some(start) = next {
@@ -84,6 +68,40 @@ fn copy(config: &HostConfig, from: &Database, keys: &DataKeys) -> io::Result<()>
         step_done();
         next = step.next;
     }
+    Ok(())
+}
+
+/// Performs steps 3 and 4. `copy_entries` fills the new tree of entries.
+pub(in crate::store) fn replace_by_copy(
+    config: &HostConfig,
+    database: Database,
+    copy_entries: impl FnOnce(&Database, &Tree) -> io::Result<()>,
+) -> io::Result<()> {
+    copy(config, &database, copy_entries)?;
+    drop(database);
+    step_done();
+    disk::rename(&config.dir.join(LOG), &config.dir.join(OLD))?;
+    step_done();
+    settle(&config.dir)
+}
+
+fn copy(
+    config: &HostConfig,
+    from: &Database,
+    copy_entries: impl FnOnce(&Database, &Tree) -> io::Result<()>,
+) -> io::Result<()> {
+    let path = config.dir.join(NEXT);
+    disk::create_dir_all(&path)?;
+    // Opening the database under its final name warns if this is not supported.
+    disk::sync_each_write(&path.join("db"))?;
+    let db = open_database(&path, config.log_cache_bytes)?;
+    let log = Tree::Sled(db.open_tree("log")?);
+    let meta = Tree::Sled(db.open_tree("meta")?);
+    for item in from.meta.all() {
+        let (key, value) = item?;
+        meta.insert(key, value)?;
+    }
+    copy_entries(from, &log)?;
     db.flush()?;
     File::open(path.join("db"))?.sync_all()?;
     disk::sync_dir(&path)

@@ -11,7 +11,7 @@ use super::workload::{Model, Sizes, Step, TestRng, copy, perform};
 use crate::config::HostConfig;
 use crate::ids::{GroupId, RaftNodeId};
 use crate::store::log::GroupLog;
-use crate::store::{Store, keys};
+use crate::store::{Database, Store, keys, shrink};
 use crate::types::{Command, Entry, log_id};
 
 const GROUPS: [GroupId; 2] = [GroupId(1), GroupId(2)];
@@ -101,6 +101,22 @@ async fn a_partially_written_entry_is_discarded() {
         append(&mut log, &mut models[0], 1, 10).await;
         store.close();
     }
+    assert_matches_models(&config, &models).await;
+}
+
+#[tokio::test]
+async fn a_shrunk_database_keeps_every_write_even_after_a_crash_between_its_renames() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = HostConfig::new(RaftNodeId(1), dir.path().join("node"));
+    let mut models = GROUPS.map(|_| Model::default());
+    let store = Arc::new(Store::open(&config).unwrap());
+    // This is more than the journal could restore.
+    append(&mut GroupLog::open(&store, GROUPS[0]).unwrap(), &mut models[0], 60, 30_000).await;
+    store.close();
+
+    shrink::replace_log(&config, Database::open(&config, true, None).unwrap()).unwrap();
+    fs::rename(config.dir.join("log"), config.dir.join("log.next")).unwrap();
+    fs::create_dir(config.dir.join("log.old")).unwrap();
     assert_matches_models(&config, &models).await;
 }
 
