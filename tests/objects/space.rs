@@ -7,7 +7,7 @@ use crate::{
 };
 use quarry_client::{ObjectError, ObjectOptions, ObjectsSpec, Progress, PutError, UploadMode};
 use quarry_tests::{LocalSpec, memory::peak_resident, rounds::rounds};
-use std::process::Stdio;
+use std::{process::Stdio, time::Duration};
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines},
     process::{Child, ChildStdout, Command},
@@ -120,6 +120,22 @@ async fn unuploaded_objects_are_capped_and_never_evicted() {
         site.persist(key).await.unwrap();
     }
     site.put_manual("after", PAGE).await;
+}
+
+/// The share has eight pages, so the first pages of the put are stored while the others already wait.
+#[tokio::test]
+async fn a_put_that_fills_the_journals_waits_for_one_timeout_and_not_for_two() {
+    const TIMEOUT: Duration = Duration::from_secs(8);
+    let config = &[("journal.size", "128MiB"), ("objects.unuploaded_share", "26")];
+    let rig = Setup { config, ..Setup::default() }.start().await;
+    let site = rig.site(Backend::Folder).await;
+    site.objects.begin_multipart("left").await.unwrap().put_part(1, vec![1; 6 * PAGE]).await.unwrap();
+
+    let progress = Progress::new();
+    let objects = site.objects.with_options(ObjectOptions::new().timeout(TIMEOUT).progress(progress.clone()));
+    let began = Instant::now();
+    assert_fails!(objects.put("late", vec![2; 7 * PAGE]).await, ObjectError::Put(PutError::NoSpace { .. }));
+    assert!(progress.bytes() > 0 && began.elapsed() < TIMEOUT * 7 / 4, "{progress:?} in {:?}", began.elapsed());
 }
 
 /// The share has eight pages. Each put fits alone, and no two fit together.

@@ -35,6 +35,11 @@ impl TimeLimit {
         self.after(self.step)
     }
 
+    /// The deadline of a step that began `at`.
+    pub(crate) fn step_from(self, at: Instant) -> Instant {
+        self.extend(at, self.step.min(TIMEOUT_MAX))
+    }
+
     /// The end of the whole call.
     pub(crate) fn end(self) -> Instant {
         self.after(TIMEOUT_MAX)
@@ -71,5 +76,6 @@ mod tests {
         assert_eq!([usual, endless, scoped].map(|limit| (limit.step() - began).as_secs()), [3, 9, 8]);
         tokio::time::advance(4 * second).await;
         assert_eq!([usual, endless, scoped].map(|limit| (limit.step() - began).as_secs()), [7, 9, 8]);
+        assert_eq!([usual, endless, scoped].map(|limit| (limit.step_from(began) - began).as_secs()), [3, 9, 8]);
     }
 }

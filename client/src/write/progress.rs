@@ -58,15 +58,15 @@ impl PageClock {
         self.limit.end()
     }
 
-    /// Starts the timeout anew.
-    pub(crate) fn restart(&mut self) {
-        self.deadline = self.limit.step();
+    /// Counts the timeout from `at`, unless it ends later already.
+    pub(crate) fn restart_at(&mut self, at: Instant) {
+        self.deadline = self.deadline.max(self.limit.step_from(at));
     }
 
     /// Starts the timeout anew after an attempt that advanced and still failed. Repeating that is no progress.
     pub(crate) fn restart_once(&mut self) {
         if !std::mem::replace(&mut self.has_restarted_once, true) {
-            self.restart();
+            self.restart_at(Instant::now());
         }
     }
 

@@ -47,8 +47,8 @@ pub(crate) struct PageWriter {
     progress: Option<Progress>,
     ledger: Mutex<Ledger>,
     stored_bytes: AtomicU64,
-    /// Rises with every progress that starts the deadlines of the pages anew.
-    progress_count: AtomicU64,
+    /// The last progress, which starts the deadlines of the pages anew.
+    progress_at: Mutex<Option<Instant>>,
     /// The first failed attempt since the last progress.
     first_failure: Mutex<Option<String>>,
     tasks: TaskTracker,
@@ -90,7 +90,7 @@ impl PageWriter {
             progress: options.progress.clone(),
             ledger: Mutex::default(),
             stored_bytes: AtomicU64::new(0),
-            progress_count: AtomicU64::new(0),
+            progress_at: Mutex::default(),
             first_failure: Mutex::default(),
             tasks: TaskTracker::new(),
             halt: Arc::default(),
@@ -154,7 +154,7 @@ impl PageWriter {
 
     /// Records progress, so that the waiting pages do not time out.
     pub(crate) fn extend_deadlines(&self) {
-        self.progress_count.fetch_add(1, Ordering::Relaxed);
+        *self.progress_at.lock() = Some(Instant::now());
         *self.first_failure.lock() = None;
         self.shared.objects.record_stored_page();
     }
@@ -177,14 +177,19 @@ impl PageWriter {
         let written_bytes = &self.shared.session.counters.written_bytes;
         loop {
             let written = written_bytes.read();
-            let progress_count = self.progress_count.load(Ordering::Relaxed);
+            let earlier_progress = *self.progress_at.lock();
             let error = match self.attempt(number, source, &mut crc, &mut clock).await {
                 Ok(()) => break,
                 Err(error) => error,
             };
             tracing::debug!(key = %self.session.key, number, %error, "page not stored");
-            if self.progress_count.load(Ordering::Relaxed) != progress_count {
-                clock.restart();
+            let progress_at = *self.progress_at.lock();
+            if let Some(at) = progress_at
+                && progress_at != earlier_progress
+            {
+                // After a failed holder, another one needs time of its own. A wait for space would only be repeated.
+                let lacks_space = matches!(error, ObjectError::Put(PutError::NoSpace { .. }));
+                clock.restart_at(if lacks_space { at } else { Instant::now() });
             }
             let pause = retry::pause(attempts);
             // On a congested link, no page may have finished although bytes still move.
