@@ -100,6 +100,8 @@ impl Leaders {
     ) -> Result<T, CallFailed<E>> {
         let began = Instant::now();
         let mut poller = None;
+        // The last refusal that was no redirect, with its sender. Boxed, because most calls have none.
+        let mut refused: Option<Box<(String, E)>> = None;
         loop {
             // Subscribe first, so that a leader found during the attempt is not missed.
             let found = self.found.notified();
@@ -152,7 +154,15 @@ impl Leaders {
                 }
             }
             if pause.is_none() || Instant::now() >= deadline {
-                return Err(CallFailed { last, is_final: false });
+                // A redirect to a leader that has refused would hide the cause.
+                let cause = refused.filter(|earlier| search.hint() == Some(earlier.0.as_str()));
+                return Err(CallFailed { last: cause.map_or(last, |cause| cause.1), is_final: false });
+            }
+            match failure {
+                AttemptFailure::Refused(Refusal::NotLeader(_)) => {}
+                AttemptFailure::Refused(_) => refused = Some(Box::new((address, last))),
+                _ if refused.as_ref().is_some_and(|earlier| earlier.0 == address) => refused = None,
+                _ => {}
             }
         }
     }
@@ -204,6 +214,7 @@ fn eviction(failure: AttemptFailure<'_>, had_full_timeout: bool, has_heartbeats:
 #[cfg(test)]
 mod tests {
     use super::*;
+    use quarry_proto::v1;
 
     const ATTEMPT: Duration = Duration::from_secs(1);
 
@@ -253,6 +264,47 @@ mod tests {
         assert!(Instant::now() <= deadline + Duration::from_millis(1));
         assert!(!leaders.is_polled(0));
         (result, [0, 1].map(|group| leaders.get(group).unwrap_or_default()))
+    }
+
+    struct Refused(Refusal);
+
+    impl AttemptError for Refused {
+        fn failure(&self) -> AttemptFailure<'_> {
+            AttemptFailure::Refused(&self.0)
+        }
+    }
+
+    struct BusyLeader;
+
+    impl CallPolicy<Refused> for BusyLeader {
+        const HAS_HEARTBEATS: bool = false;
+
+        fn candidates(&self) -> Vec<String> {
+            vec!["follows".to_owned(), "leads".to_owned()]
+        }
+
+        fn attempt_limit(&self) -> AttemptLimit {
+            AttemptLimit::Fixed(ATTEMPT)
+        }
+
+        fn record(&mut self, _: &str, _: &Refused) {}
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_call_that_ends_at_a_redirect_reports_the_refusal_of_the_leader() {
+        let attempt = |address: String, _| async move {
+            Err::<(), _>(Refused(if address == "leads" {
+                Refusal::TooManyRequests(v1::TooManyRequests::default())
+            } else {
+                Refusal::NotLeader(v1::NotLeader { address: "leads".to_owned(), ..Default::default() })
+            }))
+        };
+        for tenths in 1..20 {
+            let deadline = Instant::now() + tenths * ATTEMPT / 10;
+            let failed =
+                Leaders::default().call(0, deadline, &mut LeaderSearch::default(), &mut BusyLeader, attempt).await;
+            assert!(matches!(failed.unwrap_err().last.0, Refusal::TooManyRequests(_)), "after {tenths} tenths");
+        }
     }
 
     #[tokio::test(start_paused = true)]
