@@ -152,19 +152,18 @@ impl Cell {
 
     /// Frees the old state before it restores a snapshot. Readers wait, because none may see the state go back. That
     /// can pause the whole node, which is better only than running out of memory.
-    fn restore_in_place(
-        &self,
-        meta: SnapshotMeta,
-        snapshot: &SnapshotFile,
-        memory: &dyn ProcessMemory,
-    ) -> io::Result<()> {
+    fn restore_in_place(&self, meta: SnapshotMeta, snapshot: &SnapshotFile, memory: &dyn ProcessMemory) {
         tracing::info!("memory is too short for two states, so calls wait while a snapshot is loaded");
         let mut state = self.state.write();
         state.machine = self.empty.boxed_clone();
         state.applied = None;
         memory.release_freed();
-        self.replace(&mut state, self.decode(snapshot)?, meta);
-        Ok(())
+        let machine = self.decode(snapshot).unwrap_or_else(|error| {
+            // Returning would show readers the empty state. The next start loads this snapshot, or says why it cannot.
+            tracing::error!(%error, "the snapshot cannot be loaded, and the old state is gone");
+            std::process::abort()
+        });
+        self.replace(&mut state, machine, meta);
     }
 
     fn decode(&self, snapshot: &SnapshotFile) -> io::Result<Box<dyn AnyMachine>> {
@@ -299,8 +298,9 @@ impl RaftStateMachine<Types> for Replica {
         blocking(move || {
             // Persist the snapshot first: once the machine is restored, the log may be purged.
             let snapshot = snapshots.adopt(snapshot)?;
-            if memory.is_short() {
-                cell.restore_in_place(meta, &snapshot, &*memory)?;
+            let has_old_state = cell.state.read().applied.is_some();
+            if has_old_state && memory.is_short() {
+                cell.restore_in_place(meta, &snapshot, &*memory);
             } else {
                 cell.restore_beside(meta, &snapshot)?;
             }
