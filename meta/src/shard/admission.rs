@@ -3,7 +3,11 @@
 //! Whatever finishes admitted work or protects data never comes here: commits, publishes, repair, drains and uploads.
 //! [`Account`] has the rules of the budget, and `budget/voters.rs` supplies the [`Limits`].
 
-use crate::{calls::refusals::RETRY, replica::hosted::Hosted};
+use super::turns::{Queue, Turns};
+use crate::{
+    calls::refusals::{RETRY, not_ready},
+    replica::hosted::Hosted,
+};
 use parking_lot::Mutex;
 use quarry_meta_state::{
     Feature, Shard,
@@ -20,6 +24,7 @@ use quarry_wire::{
     version::Version,
 };
 use std::{
+    collections::BTreeSet,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -61,11 +66,19 @@ pub(crate) enum Growth {
     Pin { keys: usize },
     /// Only an outcome, as a delete or a renewal does. Such a request may be paced, but needs no room.
     Outcome { keys: usize },
+    /// The tombstone of an object that only its origin has, with the outcome of its delete.
+    Tombstone,
 }
 
 impl Growth {
+    /// The growth of a delete that will find `found` of its `keys`. Those free more than their outcomes take, so only
+    /// the others count. `None` if there are no others.
+    pub(crate) const fn of_delete(keys: usize, found: usize) -> Option<Self> {
+        if found > 0 && found == keys { None } else { Some(Self::Outcome { keys: keys - found }) }
+    }
+
     /// `None` for a command that always passes.
-    pub(super) fn of_object(command: &ObjectCommand) -> Option<(NamespaceId, Self)> {
+    pub(super) fn of_object(state: &Shard, command: &ObjectCommand) -> Option<(NamespaceId, Self)> {
         match command {
             ObjectCommand::Open { object, .. }
             | ObjectCommand::OpenWith { object, .. }
@@ -73,9 +86,19 @@ impl Growth {
             | ObjectCommand::Multipart { object, step: MultipartStep::BeginPart(_) } => {
                 Some((object.namespace, Self::Object))
             }
-            ObjectCommand::Delete { namespace, keys, .. } => Some((*namespace, Self::Outcome { keys: keys.len() })),
+            ObjectCommand::Delete { namespace, keys, .. } => {
+                let live =
+                    keys.iter().filter(|key| state.object(*namespace, key).is_some_and(|it| it.manifest.is_some()));
+                Some((*namespace, Self::of_delete(keys.len(), BTreeSet::from_iter(live).len())?))
+            }
+            ObjectCommand::DeleteFound { object, .. } | ObjectCommand::DeleteIf { object, is_found: true, .. }
+                if state.object(object.namespace, &object.key).is_none() =>
+            {
+                Some((object.namespace, Self::Tombstone))
+            }
             ObjectCommand::DeleteFound { object, .. } | ObjectCommand::DeleteIf { object, .. } => {
-                Some((object.namespace, Self::Outcome { keys: 1 }))
+                let is_live = state.object_version(object).is_some_and(|it| it.manifest.is_some());
+                Some((object.namespace, Self::of_delete(1, is_live.into())?))
             }
             _ => None,
         }
@@ -88,8 +111,7 @@ pub(crate) struct Admitter {
     limits: Mutex<Limits>,
     /// The bytes of the grants that are admitted, and that the state may not count yet.
     pending_bytes: AtomicU64,
-    /// When the next paced request may go on. All paced namespaces share one rate.
-    next_turn: Mutex<Instant>,
+    turns: Mutex<Turns>,
 }
 
 /// An admitted grant. Its bytes count as pending until this is dropped.
@@ -108,12 +130,7 @@ impl Drop for AdmittedGrant<'_> {
 
 impl Admitter {
     pub(super) fn new(replica: Arc<Hosted<Shard>>) -> Self {
-        Self {
-            replica,
-            limits: Mutex::default(),
-            pending_bytes: AtomicU64::new(0),
-            next_turn: Mutex::new(Instant::now()),
-        }
+        Self { replica, limits: Mutex::default(), pending_bytes: AtomicU64::new(0), turns: Mutex::default() }
     }
 
     pub(crate) fn set_limits(&self, limits: Limits) {
@@ -128,41 +145,43 @@ impl Admitter {
         self.limits().share.map(|share| share.budget)
     }
 
+    pub(crate) fn is_paced(&self, namespace: NamespaceId) -> bool {
+        self.account(namespace).is_some_and(|account| account.is_paced())
+    }
+
     /// Admits any request but a grant, after its pause if it is paced.
     pub(crate) async fn admit(&self, namespace: NamespaceId, growth: Growth, deadline: Instant) -> Result<(), Refusal> {
-        let (parts, kept_bytes): (&[Part], _) = match growth {
-            Growth::Object => {
-                self.check_disks()?;
-                (&[Part::Records, Part::Outcomes], kept_request_bytes(0))
-            }
-            // The outcome of a pin has a version for each key.
-            Growth::Pin { keys } => (&[Part::Pins], kept_request_bytes(keys) + (keys * size_of::<Version>()) as u64),
-            Growth::Outcome { keys } => (&[], kept_request_bytes(keys)),
-        };
+        if matches!(growth, Growth::Object) {
+            self.check_disks()?;
+        }
         let Some(account) = self.account(namespace) else { return Ok(()) };
-        let refuse = |part| {
-            let shortage = self.shortage(namespace, &account, part);
-            if shortage.terminal {
-                return Refusal::NoSpace(shortage);
+
+        let parts: &[Part] = match growth {
+            Growth::Object => &[Part::Records, Part::Outcomes],
+            Growth::Pin { .. } => &[Part::Pins],
+            // Tombstones go again, so they may exceed their namespace's limit. They pile up only if the origin fails.
+            Growth::Tombstone if Part::Records.of(account.total) >= account.budget.of(Part::Records) => {
+                &[Part::Records]
             }
-            // Clients repeat only a grant after `NoSpace`.
-            let v1::NoSpace { resource, retry_after_ms, .. } = shortage;
-            Refusal::TooManyRequests(v1::TooManyRequests {
-                resource,
-                limit: account.budget.of(part),
-                retry_after_ms,
-                found: 0,
-            })
+            Growth::Tombstone | Growth::Outcome { .. } => &[],
         };
         if let Some(part) = parts.iter().find(|part| account.room(**part) == 0) {
-            return Err(refuse(*part));
+            return Err(self.refusal(namespace, &account, *part, growth));
         }
-        // Deletes and renewals may wait longer than the writes that fill the queue, and so find a place in it.
-        let wait_max = if matches!(growth, Growth::Outcome { .. }) { Duration::MAX } else { WAIT_MAX };
-        if self.wait_for_turn(&account, kept_bytes, wait_max, deadline).await {
+
+        let (queue, kept_bytes) = match growth {
+            Growth::Object => (Queue::Writes(namespace), kept_request_bytes(0)),
+            // The outcome of a pin has a version for each key.
+            Growth::Pin { keys } => {
+                (Queue::Writes(namespace), kept_request_bytes(keys) + (keys * size_of::<Version>()) as u64)
+            }
+            Growth::Outcome { keys } => (Queue::Upkeep(namespace), kept_request_bytes(keys)),
+            Growth::Tombstone => (Queue::Upkeep(namespace), kept_request_bytes(1)),
+        };
+        if self.wait_for_turn(&account, queue, kept_bytes, deadline).await {
             Ok(())
         } else {
-            Err(refuse(Part::Outcomes))
+            Err(self.refusal(namespace, &account, Part::Outcomes, growth))
         }
     }
 
@@ -196,7 +215,7 @@ impl Admitter {
         admitted.bytes = u64::from(admitted.slots.0) * per_slot;
         self.pending_bytes.fetch_add(admitted.bytes, Ordering::Relaxed);
         let kept_bytes = kept_grant_bytes(admitted.slots);
-        if self.wait_for_turn(&account, kept_bytes, WAIT_MAX, deadline).await {
+        if self.wait_for_turn(&account, Queue::Writes(namespace), kept_bytes, deadline).await {
             Ok(admitted)
         } else {
             Err(refuse(Part::Outcomes))
@@ -235,30 +254,52 @@ impl Admitter {
     }
 
     /// Delays a request of a paced namespace. Returns false at once if its turn is too far away.
-    async fn wait_for_turn(&self, account: &Account, kept_bytes: u64, wait_max: Duration, deadline: Instant) -> bool {
+    async fn wait_for_turn(&self, account: &Account, queue: Queue, kept_bytes: u64, deadline: Instant) -> bool {
         if !account.is_paced() {
             return true;
         }
         let now = Instant::now();
-        let turn = {
-            let mut next_turn = self.next_turn.lock();
-            let turn = now.max(*next_turn);
-            if turn > now + wait_max.min(deadline.saturating_duration_since(now) / 2) {
-                return false;
-            }
-            *next_turn = turn + account.budget.pause(kept_bytes);
-            turn
-        };
+        let wait_max = WAIT_MAX.min(deadline.saturating_duration_since(now) / 2);
+        let turn = self.turns.lock().take(now, queue, account.budget.pause(kept_bytes), wait_max);
+        let Some(turn) = turn else { return false };
         // Boxed, because this rare wait would otherwise enlarge the future of every caller.
         Box::pin(sleep_until(turn)).await;
         true
+    }
+
+    /// Chooses a refusal that released clients repeat if waiting helps, and word correctly. After `NoSpace` they repeat
+    /// only a grant, and they report any `TooManyRequests` of a pin as "`resource` are limited to `limit`: release some".
+    fn refusal(&self, namespace: NamespaceId, account: &Account, part: Part, growth: Growth) -> Refusal {
+        let too_many = |resource, limit| {
+            Refusal::TooManyRequests(v1::TooManyRequests { resource, limit, retry_after_ms: millis(RETRY), found: 0 })
+        };
+        let shortage = self.shortage(namespace, account, part);
+        match growth {
+            Growth::Pin { .. } if part == Part::Pins => {
+                too_many("the bytes of this namespace's pins in the metadata budget".to_owned(), account.own.pins)
+            }
+            Growth::Pin { .. } => not_ready(format!("no space in {}", shortage.resource), RETRY),
+            Growth::Object if shortage.terminal => Refusal::NoSpace(shortage),
+            Growth::Object | Growth::Outcome { .. } | Growth::Tombstone => {
+                too_many(shortage.resource, account.budget.of(part))
+            }
+        }
+    }
+
+    /// Whether eviction can make room for the account's records, in its own namespace or in a larger one.
+    fn can_evict_for(&self, namespace: NamespaceId, account: &Account) -> bool {
+        let is_shrinking =
+            |other: &Account| other.excess() > 0 && Part::Records.of(other.own) > Part::Records.of(account.own);
+        let has_shrinking_neighbour =
+            |state: &Shard| state.accounts(account.budget).any(|(id, other)| id != namespace && is_shrinking(&other));
+        self.limits().may_evict && (!account.is_full() || self.replica.read(has_shrinking_neighbour))
     }
 
     /// Describes the lack of room in `part`. It names no other namespace, which the caller may not be allowed to see.
     fn shortage(&self, namespace: NamespaceId, account: &Account, part: Part) -> v1::NoSpace {
         let name =
             self.replica.read(|state| state.namespace(namespace).map(|known| known.name.clone())).unwrap_or_default();
-        let terminal = part == Part::Records && (account.is_full() || !self.limits().may_evict);
+        let terminal = part == Part::Records && !self.can_evict_for(namespace, account);
         let remedy = match part {
             Part::Records if terminal => "delete some of its data, or give the meta nodes more memory",
             Part::Records => "eviction must free some first",

@@ -177,7 +177,7 @@ impl HostedShard {
         command: ObjectCommand,
         deadline: Instant,
     ) -> Result<AppliedCommand<ObjectResult>, Refusal> {
-        if let Some((namespace, growth)) = Growth::of_object(&command) {
+        if let Some((namespace, growth)) = self.hosted.read(|state| Growth::of_object(state, &command)) {
             self.admission.admit(namespace, growth, deadline).await?;
         }
         let AppliedCommand { at, outcome } = self.hosted.propose(command.into(), deadline).await?;

@@ -6,7 +6,7 @@
 //! | --- | --- |
 //! | `hosted_shard` | the replica and all the parts below |
 //! | `read_leases`, `slab_leases`, `recent` | granting leases, and recording them by slab and by value |
-//! | `admission` | which requests the metadata budget and the disks have room for |
+//! | `admission`, `turns` | which requests the metadata budget and the disks have room for, and when |
 //! | `suspend` | whether a read may rely on the leader lease |
 //! | `tree` | the Merkle trees from which descriptors get their paths |
 //! | `homes` | the history from which home sets are derived |
@@ -40,5 +40,6 @@ pub(crate) mod slab_leases;
 pub(crate) mod suspend;
 pub(crate) mod tier;
 pub(crate) mod tree;
+mod turns;
 
 pub(crate) use hosted_shard::{HostedShard, VICTIMS_MAX};

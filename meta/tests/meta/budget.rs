@@ -1,12 +1,13 @@
-//! The metadata budget among voters of different sizes, and across an upgrade.
+//! The metadata budget among voters of different sizes, across an upgrade, and for pins and deletes.
 
 use crate::{
     cluster::{Cluster, Node, as_updated, steady, until},
     eviction::{present, wait_for_eviction},
     fakes::{DataNode, Writer, entry},
+    pins,
 };
-use quarry_proto::v1;
-use quarry_wire::ids::NodeId;
+use quarry_proto::{refusal::Refusal, v1};
+use quarry_wire::ids::{NamespaceId, NodeId};
 
 /// Commits a slab of values with long keys, which takes about 7 KiB of metadata.
 async fn fill_slab(cluster: &Cluster, node: &DataNode, writer: &Writer, number: u32) -> Vec<String> {
@@ -55,4 +56,51 @@ async fn the_smallest_voters_budget_only_warns_until_the_upgrade_and_then_evicts
     wait_for_eviction(&cluster, &greedy, &oldest).await;
     assert_eq!(present(&cluster, &modest, &kept).await, [true; 8]);
     cluster.assert_equal_hashes(1).await;
+}
+
+async fn delete(cluster: &Cluster, namespace: NamespaceId, keys: &[String]) -> Result<v1::DeleteReply, Refusal> {
+    let items = keys.iter().map(|key| v1::DeleteItem { key: key.clone().into(), expected: None }).collect();
+    let request =
+        v1::DeleteRequest { shard: 1, request: Some(cluster.request(1).await), namespace: namespace.0, items };
+    cluster.call_leader(async |node: &Node| node.control().delete(request.clone()).await).await
+}
+
+/// Repeats `call` until the budget refuses it, and returns what it lacks.
+async fn exhaust<T>(call: impl AsyncFn() -> Result<T, Refusal>) -> String {
+    for _ in 0..100 {
+        match call().await {
+            Ok(_) => {}
+            Err(Refusal::TooManyRequests(refusal)) => return refusal.resource,
+            Err(other) => panic!("{other}"),
+        }
+    }
+    panic!("no call was refused");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pins_and_deletes_of_missing_keys_are_limited_but_values_can_always_be_deleted() {
+    let cluster = Cluster::with(1, |config| {
+        steady(config);
+        config.metadata_budget = Some(100_000);
+    })
+    .await;
+    let node = DataNode::join(&cluster, 11).await;
+    let modest = Writer::new(&cluster.create_namespace("modest", 1).await);
+    let greedy = Writer::new(&cluster.create_namespace("greedy", 1).await);
+    let stored = fill_slab(&cluster, &node, &greedy, 0).await;
+
+    let pin = async || pins::pin(&cluster, &pins::request(&cluster, &greedy, &[&stored[0]], 60_000).await).await;
+    let lacking = exhaust(pin).await;
+    assert!(lacking.contains("pins in the metadata budget"), "{lacking}");
+
+    let missing = Vec::from_iter((0..500).map(|number| format!("missing-{number}")));
+    let lacking = exhaust(async || delete(&cluster, greedy.namespace, &missing).await).await;
+    assert!(lacking.contains("of outcomes"), "{lacking}");
+    assert!(matches!(delete(&cluster, NamespaceId(999), &missing).await, Err(Refusal::UnknownNamespace(_))));
+
+    delete(&cluster, modest.namespace, &missing).await.unwrap();
+    for key in stored.chunks(1) {
+        delete(&cluster, greedy.namespace, key).await.unwrap();
+    }
+    assert_eq!(present(&cluster, &greedy, &stored).await, [false; 8]);
 }

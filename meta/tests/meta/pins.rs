@@ -15,7 +15,7 @@ fn names(keys: &[&str]) -> Vec<Bytes> {
     keys.iter().map(|key| Bytes::copy_from_slice(key.as_bytes())).collect()
 }
 
-async fn request(cluster: &Cluster, writer: &Writer, keys: &[&str], duration_ms: u32) -> v1::PinRequest {
+pub(crate) async fn request(cluster: &Cluster, writer: &Writer, keys: &[&str], duration_ms: u32) -> v1::PinRequest {
     v1::PinRequest {
         shard: 1,
         request: Some(cluster.request(1).await),
@@ -27,7 +27,7 @@ async fn request(cluster: &Cluster, writer: &Writer, keys: &[&str], duration_ms:
     }
 }
 
-async fn pin(cluster: &Cluster, request: &v1::PinRequest) -> Result<v1::PinReply, Refusal> {
+pub(crate) async fn pin(cluster: &Cluster, request: &v1::PinRequest) -> Result<v1::PinReply, Refusal> {
     cluster.call_leader(async |node: &Node| node.control().pin(request.clone()).await).await
 }
 

@@ -5,17 +5,21 @@ use crate::{
     calls::refusals::{self, unexpected_outcome},
     groups::Groups,
     replica::grants::request_refused,
-    service::validate::{check_values, key_of_shard, request_id},
+    service::validate::{check_namespace, check_values, key_of_shard, request_id},
     shard::admission::Growth,
 };
 use futures::future::join_all;
-use quarry_meta_state::shard::{DeleteKey, DeleteRefusal, ShardCommand, ShardOutcome};
+use quarry_meta_state::{
+    Shard,
+    shard::{DeleteKey, DeleteRefusal, ShardCommand, ShardOutcome},
+};
 use quarry_proto::{refusal::Refusal, v1};
 use quarry_wire::{
     ids::{NamespaceId, ShardId},
     limits::{COMMAND_BYTES_MAX, KEYS_PER_CALL_MAX},
     version::Version,
 };
+use std::collections::BTreeSet;
 use tokio::time::Instant;
 
 /// Maximum bytes of keys in one delete command. The rest of the entry is headroom for the encoding.
@@ -35,8 +39,10 @@ pub(super) async fn delete(
     if request.items.len() > KEYS_PER_CALL_MAX {
         return Err(refusals::too_large("items", KEYS_PER_CALL_MAX, request.items.len()));
     }
+    // Each unknown ID would get an account of its own in the metadata budget.
+    groups.directory.read(|directory| check_namespace(directory, namespace))?;
     groups.directory.read(|directory| check_values(directory, namespace))?;
-    shard.admission.admit(namespace, Growth::Outcome { keys: request.items.len() }, deadline).await?;
+
     let mut parts: Vec<Vec<DeleteKey>> = Vec::new();
     let mut bytes = 0;
     for item in request.items {
@@ -50,6 +56,13 @@ pub(super) async fn delete(
         bytes += size;
         parts.last_mut().expect("the first item makes the first part").push(DeleteKey { key, expected });
     }
+
+    if shard.admission.is_paced(namespace)
+        && let Some(growth) = shard.hosted.read(|state| growth_of(state, namespace, &parts))
+    {
+        shard.admission.admit(namespace, growth, deadline).await?;
+    }
+
     let mut commands = Vec::with_capacity(parts.len());
     for (part, keys) in (0..).zip(parts) {
         commands.push(ShardCommand::Delete { request: request_id(request.request, part)?, namespace, keys });
@@ -84,6 +97,17 @@ pub(super) async fn delete(
         }
         Some(refusal) => Err(refusal),
     }
+}
+
+fn growth_of(state: &Shard, namespace: NamespaceId, parts: &[Vec<DeleteKey>]) -> Option<Growth> {
+    let mut found = BTreeSet::new();
+    for DeleteKey { key, expected } in parts.iter().flatten() {
+        let current = state.version(namespace, key);
+        if current.is_some() && (expected.is_none() || *expected == current) {
+            found.insert(key);
+        }
+    }
+    Growth::of_delete(parts.iter().map(Vec::len).sum(), found.len())
 }
 
 fn delete_outcome(

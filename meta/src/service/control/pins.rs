@@ -159,6 +159,8 @@ async fn load(shard: &HostedShard, namespace: NamespaceId, keys: &[Key], deadlin
             return Ok(());
         }
         if until <= Instant::now() + refusals::RETRY {
+            // If the metadata budget has refused the loads, that is the cause.
+            shard.admission.admit_load(namespace)?;
             let is_delayed = left.iter().any(|key| shard.loads.is_loading(namespace, key))
                 || shard.hosted.read(|state| state.room().values().any(|room| room.quarantined > 0));
             let why = format!("{} values to pin are loading or waiting for memory", left.len());
