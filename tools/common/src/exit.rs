@@ -98,7 +98,7 @@ impl Failure {
                 Some("quarry doctor --cluster FILE shows which processes respond; --timeout waits longer".to_owned())
             }
             Code::NoSpace => Some(
-                "quarry top shows what is free; add data nodes unless a quota is full or a journal has failed"
+                "quarry top shows what is free; more data nodes help only if their memory or journals are full"
                     .to_owned(),
             ),
             Code::Error | Code::Usage | Code::NotFound | Code::Conflict | Code::NamespaceForbidden => None,

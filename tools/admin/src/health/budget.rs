@@ -8,7 +8,10 @@ use std::collections::BTreeSet;
 impl Health {
     pub(super) fn judge_budget(&mut self, shards: &[v1::MetadataStatus]) {
         let Some(fullest) = shards.iter().max_by_key(|shard| shard.record_bytes) else { return };
-        let remedy = format!("give meta node {} more memory or a larger metadata.budget", fullest.smallest_voter);
+        let remedy = format!(
+            "give the meta nodes more memory or a larger metadata.budget, beginning with meta node {}",
+            fullest.smallest_voter
+        );
         if fullest.is_near {
             let usage = format!(
                 "the metadata of shard {} takes {} of its budget of {} for records, and namespace {:?} has the most ({})",

@@ -1,7 +1,7 @@
 //! The section `[metadata]` of a meta node. Generated files omit it, because older builds reject it.
 
 use super::{InvalidSetting, units};
-use quarry_tools_common::machine::Memory;
+use quarry_tools_common::machine::{Memory, size};
 use serde::Deserialize;
 use std::ops::RangeInclusive;
 
@@ -20,10 +20,20 @@ pub struct MetadataSection {
 }
 
 impl MetadataSection {
-    /// The setting, or else the default for this machine. `None` if its memory is unknown.
+    /// Logs and returns the setting, or else the default for this machine. `None` if its memory is unknown.
     #[must_use]
     pub fn budget_here(&self) -> Option<u64> {
-        self.budget.or_else(|| Memory::here().map(|memory| default_budget(memory.total_bytes)))
+        let memory_bytes = Memory::here().map(|memory| memory.total_bytes);
+        let bytes = self.budget.or_else(|| memory_bytes.map(default_budget))?;
+        match memory_bytes {
+            Some(memory) if bytes > memory / 2 => tracing::warn!(
+                budget = %size(bytes),
+                memory = %size(memory),
+                "metadata.budget exceeds half of the memory, so clients can exhaust this node"
+            ),
+            _ => tracing::info!(budget = %size(bytes), "the metadata has a budget"),
+        }
+        Some(bytes)
     }
 
     pub(super) fn first_invalid(&self) -> Option<InvalidSetting> {

@@ -21,7 +21,7 @@ const LAYERS: [(&str, &str); 3] = [
     (
         "meta/src",
         "error clock config calls folder metrics replica shard groups lending members datanodes copies space objects \
-         service node recovery sim",
+         budget service node recovery sim",
     ),
 ];
 

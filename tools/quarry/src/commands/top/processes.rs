@@ -140,13 +140,14 @@ mod tests {
         assert_eq!(shown["evicted_bytes_per_second"].as_f64(), Some(f64::from(2 << 20)));
         assert_eq!(shown["refusals_per_second"], json!({ "memory of data nodes": 3.0 }));
         assert_eq!(shown["rpc_refusals_per_second"].as_f64(), Some(6.0));
-        let text = screen::tables(&[], &[shown]);
+        let text = screen::tables(&[], &[], &[shown]);
         assert!(text.contains("3 memory of data nodes"), "{text}");
     }
 
     #[test]
     fn an_unreachable_process_gets_an_error_row() {
         let reading = |scraped| Reading {
+            footprints: Vec::new(),
             unconfirmed_groups: Vec::new(),
             namespaces: BTreeMap::new(),
             at: Instant::now(),
@@ -158,7 +159,7 @@ mod tests {
         };
         let before = reading(Ok(scraped(1, 1)));
         let rows = rows(&before, &reading(Err("it does not answer".to_owned())));
-        let text = screen::tables(&[], &rows);
+        let text = screen::tables(&[], &[], &rows);
         assert!(text.contains("it does not answer"), "{text}");
     }
 }
