@@ -125,15 +125,14 @@ pub(super) fn describe() {
 /// The figures of one scrape.
 pub(crate) struct NamespaceSeries {
     pub(crate) meters: Vec<Labelled>,
-    pub(crate) footprints: Vec<v1::Footprint>,
 }
 
 impl Display for NamespaceSeries {
     fn fmt(&self, out: &mut Formatter<'_>) -> fmt::Result {
         for (family, gauge) in GAUGES {
             let metric = family.begin(out, "gauge")?;
-            for footprint in &self.footprints {
-                writeln!(out, r#"{metric}{{namespace="{}"}} {}"#, footprint.name, gauge(footprint))?;
+            for Labelled { name, footprints, .. } in &self.meters {
+                writeln!(out, r#"{metric}{{namespace="{name}"}} {}"#, footprints.iter().map(gauge).sum::<u64>())?;
             }
         }
 

@@ -53,11 +53,11 @@ pub(super) struct Victims {
 #[derive(Default)]
 pub(crate) struct Counter(AtomicU64);
 
-/// The meters behind one label, and the memory of the namespaces that share them.
+/// The meters behind one label, and the footprints of the namespaces that share them.
 pub(crate) struct Labelled {
     pub(super) name: String,
     pub(super) meters: Arc<Meters>,
-    used_bytes: u64,
+    pub(super) footprints: Vec<v1::Footprint>,
 }
 
 impl Counter {
@@ -87,20 +87,20 @@ impl Namespaces {
         self.named.write().retain(|namespace, _| !is_deleted(*namespace));
     }
 
-    /// The meters of those `namespaces` that have any counts or memory, and last the shared ones.
+    /// The meters of those `namespaces` that have any counts or data, and last the shared ones.
     pub(crate) fn labelled(&self, namespaces: &BTreeMap<NamespaceId, v1::Footprint>) -> Vec<Labelled> {
         let mut all = Vec::new();
-        let mut other = Labelled { name: OTHER.to_owned(), meters: Arc::clone(&self.other), used_bytes: 0 };
+        let mut other = Labelled { name: OTHER.to_owned(), meters: Arc::clone(&self.other), footprints: Vec::new() };
         for (namespace, footprint) in namespaces {
-            let used_bytes = footprint.memory_bytes;
-            if used_bytes == 0 && !self.named.read().contains_key(namespace) {
+            let is_empty = footprint.memory_bytes == 0 && footprint.metadata_bytes == 0;
+            if is_empty && !self.named.read().contains_key(namespace) {
                 continue;
             }
             let meters = self.of(*namespace);
             if Arc::ptr_eq(&meters, &self.other) {
-                other.used_bytes += used_bytes;
+                other.footprints.push(footprint.clone());
             } else {
-                all.push(Labelled { name: footprint.name.clone(), meters, used_bytes });
+                all.push(Labelled { name: footprint.name.clone(), meters, footprints: vec![footprint.clone()] });
             }
         }
         all.push(other);
@@ -135,11 +135,11 @@ impl Meters {
 impl Labelled {
     /// The counts for a status reply, or `None` if all are zero.
     pub(crate) fn into_counts(self) -> Option<v1::NamespaceUse> {
-        let Self { name, meters, used_bytes } = self;
+        let Self { name, meters, footprints } = self;
         let victims = *meters.victims.lock();
         let counts = v1::NamespaceUse {
             name: String::new(),
-            used_bytes,
+            used_bytes: footprints.iter().map(|it| it.memory_bytes).sum(),
             lookups: meters.lookups.read(),
             hits: meters.hits.read(),
             limited_lookups: meters.limited.read(),

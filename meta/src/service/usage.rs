@@ -25,7 +25,7 @@ pub(crate) fn series(groups: &Groups) -> NamespaceSeries {
     let namespaces = &groups.shards.first().expect("a cluster has a shard").namespaces;
     groups.directory.read(|directory| namespaces.forget(|id| directory.deleted_namespace(id).is_some()));
     let footprints = footprints_in(groups, groups.shards.iter().filter(|shard| shard.hosted.leads().is_ok()));
-    NamespaceSeries { meters: namespaces.labelled(&footprints), footprints: footprints.into_values().collect() }
+    NamespaceSeries { meters: namespaces.labelled(&footprints) }
 }
 
 fn footprints_in<'a>(
