@@ -313,6 +313,7 @@ async fn mutated_control_requests_commit_nothing_unattested() {
         repeats_below: 2,
         were_loading: 2,
         lease_hits: true,
+        accepts_runs: true,
         group_tag: Bytes::from_static(b"groups"),
     };
     send_mutants(&shard, "/quarry.v1.Control/Lookup", &lookup, &mut seed).await;
@@ -448,6 +449,7 @@ async fn mutated_durable_requests_lose_no_page() {
         released: vec![7],
         notice_ms: 1_000,
         received: 2,
+        reader: 9,
     };
     let read = v1::ReadPageRequest { name: Some(name.clone()), options: Some(options) };
     send_mutants(node, "/quarry.v1.Journal/ReadPage", &read, seed).await;

@@ -39,9 +39,14 @@ impl PageTraffic {
         }
     }
 
+    /// Whether a read has lately waited in a node's queue.
+    pub(super) fn has_queued(&self) -> bool {
+        is_recent(&self.notices)
+    }
+
     /// Whether reads should load no page into memory.
     pub(super) fn avoids_loads(&self) -> bool {
-        is_recent(&self.notices) || self.avoids_memory()
+        self.has_queued() || self.avoids_memory()
     }
 
     /// Whether reads should prefer the journals even for a page that is in memory.

@@ -38,6 +38,8 @@ pub(crate) struct StagedReader {
     endpoints: Arc<Endpoints>,
     window: Arc<Pool>,
     values: Arc<ValuePools>,
+    /// Names this client in the queues of data nodes. Never 0.
+    name: u64,
     /// The tickets to release. A node has an entry while a task waits to send them.
     finished: Mutex<BTreeMap<NodeId, Vec<u64>>>,
     local_faults: Mutex<BTreeMap<NodeId, Instant>>,
@@ -126,6 +128,7 @@ impl StagedReader {
         values: Arc<ValuePools>,
     ) -> Arc<Self> {
         Arc::new(Self {
+            name: session.options.entropy.bits() | 1,
             session,
             endpoints,
             window,
@@ -174,7 +177,12 @@ impl StagedReader {
         let notice_ms = u32::try_from(period.as_millis()).unwrap_or(u32::MAX);
         // An older node may have streamed more than the range.
         let received = if range.is_none_or(|it| it.bytes == partial.whole.0 as u64) { partial.done as u64 } else { 0 };
-        (v1::ReadOptions { by_rdma, range, released, rail, notice_ms, received }, self.session.options.clock.boot())
+        // A value's timeout is hard, so it must not wait behind the pages of a checkpoint.
+        let reader = if patience.is_moving() { self.name } else { 0 };
+        (
+            v1::ReadOptions { by_rdma, range, released, rail, notice_ms, received, reader },
+            self.session.options.clock.boot(),
+        )
     }
 
     /// Records that a read has advanced, also for the reads that wait behind it.

@@ -88,7 +88,7 @@ impl PageReader {
         if requester == Requester::Cluster {
             options = v1::ReadOptions { notice_ms: options.notice_ms, ..Default::default() };
         }
-        self.staging.release(&options.released);
+        self.staging.release_carried(&options);
 
         // The area may still have a page that the journal has forgotten or found damaged.
         let Some(content) = self.journal.content(&name) else {
@@ -112,6 +112,8 @@ impl PageReader {
         requester: Requester,
         queued: QueuedRead,
     ) -> Result<PageStream, Refusal> {
+        // The turn comes first. A read that waits for it holds no memory, so small reads pass it.
+        let turn = self.staging.take_turn(&plan, &queued.activity).await;
         let mut page_lock = self.staging.lock_page(&plan, queued.end).await?;
         let (delivery, permit) = match plan.answer_cached(&mut page_lock).await {
             Some(delivery) => (delivery, None),
@@ -124,7 +126,8 @@ impl PageReader {
 
         let attestation = Attestation::of_page(&Page { name, content }, self.attestor.node(), incarnation);
         let stall_max = if requester == Requester::Client { chunks::STALL_MAX } else { fetch::STALL_MAX };
-        let (chunk, rest) = chunks::split(delivery.bytes, permit, queued, stall_max);
+        let turn = delivery.send_in(turn);
+        let (chunk, rest) = chunks::split(delivery.bytes, (permit, turn), queued, stall_max);
         let first = v1::PagePart {
             attested: self.attestor.sign_leaves(&attestation.leaves_of_read(plan.range().zip(delivery.range_crc))),
             incarnation: Some(incarnation.into()),

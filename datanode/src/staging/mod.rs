@@ -5,12 +5,13 @@
 //!
 //! `table` decides about buffers and tickets, and `area` moves the bytes.
 //!
-//! `reads` chooses how a read is answered.
+//! `reads` chooses how a read is answered, and `turns` when.
 
 mod area;
 pub(crate) mod metrics;
 mod reads;
 mod table;
+mod turns;
 
 pub(crate) use area::PageKey;
 pub(crate) use reads::{Delivery, ReadPlan, Staging};

@@ -6,6 +6,7 @@ use super::{
     area::{Area, Held},
     metrics::{self, Lookup},
     table::{TICKET_DURATION, TICKETS_MAX, Ticket},
+    turns::{Claim, Progress, Turn, Turns},
 };
 use crate::{
     calls::refusals,
@@ -14,11 +15,12 @@ use crate::{
 };
 use bytes::Bytes;
 use parking_lot::Mutex;
-use quarry_fabric::Memory;
+use quarry_fabric::{Activity, Memory};
 use quarry_proto::{refusal::Refusal, v1};
 use quarry_wire::limits::STREAMED_BYTES_MAX;
 use std::{
     collections::BTreeMap,
+    num::NonZeroU64,
     ops::Range,
     sync::{Arc, Weak},
     time::Duration,
@@ -41,6 +43,9 @@ pub(crate) struct Staging {
     registration: Arc<AsyncMutex<Option<Instant>>>,
     /// One lock for each page that a request is bringing into the area, so that the page is read only once.
     page_locks: Mutex<BTreeMap<PageKey, Weak<AsyncMutex<()>>>>,
+    journal_turns: Arc<Turns>,
+    /// These are separate, so that a slow journal delays no page of an origin.
+    origin_turns: Arc<Turns>,
 }
 
 /// How one request is answered.
@@ -55,6 +60,8 @@ pub(crate) struct ReadPlan {
     area: Option<Arc<Area>>,
     /// Set if the reader gets a ticket.
     access: Option<StagingAccess>,
+    /// Set if the read needs a turn.
+    claim: Option<Claim>,
 }
 
 /// The answer to a read.
@@ -73,16 +80,39 @@ impl Staging {
     pub(crate) fn new(memory: Option<Arc<Memory>>, store: Arc<Store>) -> Self {
         metrics::register();
         let area = memory.map(|memory| Arc::new(Area::new(memory)));
-        Self { area, store, registration: Arc::default(), page_locks: Mutex::default() }
+        Self {
+            area,
+            store,
+            registration: Arc::default(),
+            page_locks: Mutex::default(),
+            journal_turns: Arc::default(),
+            origin_turns: Arc::default(),
+        }
     }
 
     pub(crate) fn release(&self, tickets: &[u64]) {
-        if let Some(area) = self.area.as_ref()
-            && !tickets.is_empty()
-        {
-            let mut table = area.table.lock();
-            tickets.iter().take(TICKETS_MAX).for_each(|ticket| table.release(Ticket(*ticket)));
+        for ticket in tickets.iter().take(TICKETS_MAX) {
+            self.release_one(Ticket(*ticket), Progress::Complete);
         }
+    }
+
+    /// Releases the tickets that a request carries. If it continues a read, the last one is that read's own.
+    pub(crate) fn release_carried(&self, options: &v1::ReadOptions) {
+        match options.released.split_last() {
+            Some((own, others)) if options.received > 0 => {
+                self.release_one(Ticket(*own), Progress::Partial { known_bytes: options.received });
+                self.release(others);
+            }
+            _ => self.release(&options.released),
+        }
+    }
+
+    fn release_one(&self, ticket: Ticket, progress: Progress) {
+        if let Some(area) = &self.area {
+            area.table.lock().release(ticket);
+        }
+        self.journal_turns.release(ticket, progress);
+        self.origin_turns.release(ticket, progress);
     }
 
     /// Checks a request for the page `key`, and chooses how to answer it.
@@ -115,6 +145,7 @@ impl Staging {
         // A small range is streamed, but its page is cached for the next range.
         let uses_area = access.is_some() || (is_small && range.is_some());
         let area = if uses_area { self.area.clone() } else { None };
+        let reader = if is_small { None } else { NonZeroU64::new(options.reader) };
         Ok(ReadPlan {
             key,
             page_bytes: length(page_bytes),
@@ -123,7 +154,17 @@ impl Staging {
             received,
             area,
             access,
+            claim: reader.map(|reader| Claim { reader, wanted_bytes, known_bytes: options.received }),
         })
+    }
+
+    /// Waits for the read's turn, if it needs one. The queue records its progress in `activity`.
+    pub(crate) async fn take_turn(&self, plan: &ReadPlan, activity: &Activity) -> Option<Turn> {
+        let turns = match plan.key {
+            PageKey::Journal { .. } => &self.journal_turns,
+            PageKey::Origin { .. } => &self.origin_turns,
+        };
+        Some(turns.take(plan.claim?, activity).await)
     }
 
     /// Waits until no other request is bringing the same page into the area.
@@ -171,7 +212,19 @@ impl Staging {
     }
 }
 
+impl Delivery {
+    /// Makes `turn` last until the bytes have left. If they are streamed, the stream must keep the result.
+    pub(crate) fn send_in(&self, turn: Option<Turn>) -> Option<Turn> {
+        turn?.start_sending(self.staged.as_ref().map(|staged| Ticket(staged.ticket)))
+    }
+}
+
 impl ReadPlan {
+    /// Whether the area has the page now.
+    pub(crate) fn is_cached(&self) -> bool {
+        self.area.as_ref().is_some_and(|area| area.table.lock().contains(&self.key))
+    }
+
     /// The requested range, unless it is the whole page.
     pub(crate) fn range(&self) -> Option<Range<u64>> {
         self.range.as_ref().map(|range| range.start as u64..range.end as u64)

@@ -88,6 +88,10 @@ impl<K: Ord + Clone> BufferTable<K> {
         self.pages.insert(page, placed);
     }
 
+    pub(crate) fn contains(&self, page: &K) -> bool {
+        self.pages.contains_key(page)
+    }
+
     /// Holds the buffer of `page` until `ticket` is released, or else for its duration and a quarantine.
     pub(crate) fn issue(&mut self, now: Instant, page: &K, ticket: Ticket) -> Option<Placed> {
         self.expire(now);

@@ -162,7 +162,7 @@ impl ReadThrough {
     ) -> Result<PageStream, OriginCallError> {
         let key = objects::key(&request.key)?;
         let options = request.options.unwrap_or_default();
-        self.staging.release(&options.released);
+        self.staging.release_carried(&options);
         let layout = objects::layout(request.length)?;
         messages::check_token("etag", &request.etag)?;
         if request.page >= layout.pages() {
@@ -179,10 +179,6 @@ impl ReadThrough {
         // Hits of the cache say nothing about a queue for the origin.
         let queue = if self.pages.find(&id).is_some() { &self.cache_budget } else { &namespace.read_share };
         let queued = QueuedRead::new(Arc::clone(&queue.activity), &options, deadline);
-        if let Some(delivery) = plan.answer_cached(&mut None).await {
-            metrics::page_lookup(Lookup::Hit);
-            return Ok(into_stream(delivery, (), queued));
-        }
 
         let read = Arc::clone(self).deliver(namespace, id, plan, queued.clone());
         let notice = v1::OriginPagePart { queued: true, ..Default::default() };
@@ -196,19 +192,32 @@ impl ReadThrough {
         plan: ReadPlan,
         queued: QueuedRead,
     ) -> Result<PageStream, OriginCallError> {
+        if plan.is_cached() {
+            let turn = self.staging.take_turn(&plan, &queued.activity).await;
+            if let Some(delivery) = plan.answer_cached(&mut None).await {
+                metrics::page_lookup(Lookup::Hit);
+                let turn = delivery.send_in(turn);
+                return Ok(into_stream(delivery, turn, queued));
+            }
+        }
+
         let load = Arc::clone(&self).load(namespace, id.clone());
         let (page, is_shared) = self.loads.join(id.clone(), |running| *running == id, load, queued.end).await;
         if is_shared {
             metrics::page_lookup(Lookup::Shared);
         }
         let LoadedPage { bytes, crc, permits } = page?;
+
+        // The turn comes after the load, so that a slow origin delays no reader of the cache or of another origin.
+        let turn = self.staging.take_turn(&plan, &queued.activity).await;
         // The first caller of the flight copies the page into the area, and the others find it there.
         let mut page_lock = self.staging.lock_page(&plan, queued.end).await?;
         let delivery = match plan.answer_cached(&mut page_lock).await {
             Some(delivery) => delivery,
             None => plan.answer(bytes, crc).await,
         };
-        Ok(into_stream(delivery, permits, queued))
+        let turn = delivery.send_in(turn);
+        Ok(into_stream(delivery, (permits, turn), queued))
     }
 
     async fn load(self: Arc<Self>, namespace: Arc<Namespace>, id: PageId) -> Result<LoadedPage, OriginCallError> {
