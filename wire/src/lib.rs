@@ -24,6 +24,7 @@ pub mod object;
 pub mod owner;
 pub mod page;
 pub mod region;
+pub mod runs;
 pub mod signed;
 pub mod units;
 pub mod version;

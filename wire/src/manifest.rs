@@ -11,7 +11,7 @@
 
 use crate::{key::Key, version::Version};
 use sha2::{Digest as _, Sha256};
-use std::{collections::BTreeMap, fmt::Write as _, sync::LazyLock};
+use std::{collections::BTreeMap, sync::LazyLock};
 
 /// The length of an encoded manifest.
 pub const MANIFEST_BYTES: u64 = 23;
@@ -69,11 +69,19 @@ impl Manifest {
     /// The value of the head key.
     #[must_use]
     pub fn encode(self) -> Vec<u8> {
-        [&self.id[..], &self.parts.to_le_bytes(), MAGIC].concat()
+        self.to_bytes().to_vec()
+    }
+
+    fn to_bytes(self) -> [u8; 23] {
+        let mut bytes = [0; 23];
+        bytes[..16].copy_from_slice(&self.id);
+        bytes[16..20].copy_from_slice(&self.parts.to_le_bytes());
+        bytes[20..].copy_from_slice(MAGIC);
+        bytes
     }
 
     fn crc(self) -> u32 {
-        crc32c::crc32c(&self.encode())
+        crc32c::crc32c(&self.to_bytes())
     }
 
     /// Whether the block was stored with this group.
@@ -90,12 +98,17 @@ impl Manifest {
 
     /// The keys of the parts, in order.
     pub fn part_keys(self) -> impl Iterator<Item = Key> {
-        let mut text = format!("kv1/{:032x}/", u128::from_be_bytes(self.id));
-        let prefix = text.len();
+        // A lookup makes thousands of keys, and `format!` would take longer than finding their values.
+        let mut text = *b"kv1/................................/..........";
+        hex::encode_to_slice(self.id, &mut text[4..36]).expect("an ID has 32 hex digits");
         (0..self.parts).map(move |part| {
-            text.truncate(prefix);
-            write!(text, "{part}").expect("a string takes any text");
-            Key::new(&text).expect("the key has under 50 bytes")
+            let end = 38 + part.checked_ilog10().unwrap_or(0) as usize;
+            let mut rest = part as usize;
+            for digit in text[37..end].iter_mut().rev() {
+                *digit = b"0123456789"[rest % 10];
+                rest /= 10;
+            }
+            Key::new(&text[..end]).expect("the key has under 50 bytes")
         })
     }
 }
@@ -123,5 +136,8 @@ mod tests {
     fn the_keys_of_parts_never_change() {
         let manifest = Manifest::new(&Key::new("head").unwrap(), VERSION, Some([0, 1, 2, 3, 4, 5]), 11);
         assert_eq!(manifest.part_keys().last().unwrap().as_bytes(), b"kv1/00010203040530fb780991e961d1af11/10");
+        for (part, key) in (Manifest { parts: PARTS_MAX, ..manifest }).part_keys().enumerate() {
+            assert_eq!(key.to_string(), format!("kv1/00010203040530fb780991e961d1af11/{part}"));
+        }
     }
 }

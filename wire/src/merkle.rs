@@ -76,6 +76,36 @@ pub fn climb(leaf: &Hash, index: usize, count: usize, path: &[Hash]) -> Option<H
     }
 }
 
+/// Computes the root of a tree of `count` leaves from some of them, which are `known` with their ascending indices.
+///
+/// `proof` has the siblings that do not follow from those leaves: level by level from the leaves, and from left to right.
+/// Returns `None` if an index or the length of the proof is invalid.
+#[must_use]
+pub fn climb_many(mut known: Vec<(usize, Hash)>, count: usize, proof: &[Hash]) -> Option<Hash> {
+    if known.last()?.0 >= count || !known.is_sorted_by(|one, next| one.0 < next.0) {
+        return None;
+    }
+    let mut proof = proof.iter();
+    let mut width = count;
+    while width > 1 {
+        let mut parents = Vec::with_capacity(known.len());
+        for children in known.chunk_by(|one, next| one.0 / 2 == next.0 / 2) {
+            let (index, hash) = &children[0];
+            let parent = match children.get(1) {
+                Some((_, right)) => node(hash, right),
+                None if !index.is_multiple_of(2) => node(proof.next()?, hash),
+                None if index + 1 < width => node(hash, proof.next()?),
+                // An odd last node passes up unchanged.
+                None => *hash,
+            };
+            parents.push((index / 2, parent));
+        }
+        known = parents;
+        width = width.div_ceil(2);
+    }
+    if proof.next().is_none() { Some(known[0].1) } else { None }
+}
+
 /// Caches the verified nodes of one tree, so that proofs of many leaves hash each node only once.
 #[derive(Clone, Debug)]
 pub struct Proven {

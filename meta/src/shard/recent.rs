@@ -40,11 +40,17 @@ impl RecentLeases {
 
     /// Records a lease of this value at `at`, with one atomic store.
     pub(crate) fn touch(&self, grant: GrantId, slot: SlotIndex, at: LogTime) {
+        self.touch_all(grant, iter::once(slot), at);
+    }
+
+    /// Like [`Self::touch`], for several values of one slab.
+    pub(crate) fn touch_all(&self, grant: GrantId, slots: impl Iterator<Item = SlotIndex>, at: LogTime) {
         if self.0.read().is_empty() {
             // A new leader serves leases before its first round of eviction.
             self.fit(0);
         }
-        if let Some((bucket, tag)) = bucket(&self.0.read(), grant, slot) {
+        let table = self.0.read();
+        for (bucket, tag) in slots.filter_map(|slot| bucket(&table, grant, slot)) {
             bucket.store(tag << 32 | coarse_time(at), Ordering::Relaxed);
         }
     }

@@ -66,6 +66,22 @@ impl Tree {
         })
     }
 
+    /// The proof of the leaves with these ascending `indices`, for [`merkle::climb_many`].
+    pub(crate) fn proof(&self, mut indices: Vec<usize>) -> Vec<Hash> {
+        let mut hashes = Vec::new();
+        for level in self.levels.windows(2) {
+            let nodes = &self.nodes[level[0]..level[1]];
+            for children in indices.chunk_by(|one, next| one / 2 == next / 2) {
+                if let [only] = children {
+                    hashes.extend(nodes.get(only ^ 1).copied());
+                }
+            }
+            indices.iter_mut().for_each(|index| *index /= 2);
+            indices.dedup();
+        }
+        hashes
+    }
+
     fn root(&self) -> Option<&Hash> {
         self.nodes.last()
     }
@@ -117,6 +133,27 @@ mod tests {
             for index in 0..leaves.len() {
                 let path: Vec<Hash> = tree.path(index).map(|number| *tree.node(number)).collect();
                 assert_eq!(path, merkle::path(&leaves, index), "{index} of {count}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_proof_shows_any_set_of_leaves_and_no_altered_one() {
+        for count in 1..=9_u8 {
+            let leaves: Vec<Hash> = (0..count).map(|n| merkle::leaf(&[n])).collect();
+            let tree = Tree::over(&leaves);
+            for set in 1..1_u32 << count {
+                let known = Vec::from_iter(leaves.iter().copied().enumerate().filter(|(at, _)| (set >> at) & 1 == 1));
+                let proof = tree.proof(known.iter().map(|(index, _)| *index).collect());
+                let holds = |known| merkle::climb_many(known, leaves.len(), &proof).as_ref() == tree.root();
+                assert!(holds(known.clone()), "{set:b} of {count}");
+                for at in 0..known.len() {
+                    let mut altered = known.clone();
+                    altered[at].1[0] ^= 1;
+                    let mut repeated = known.clone();
+                    repeated.insert(at + 1, altered[at]);
+                    assert!(!holds(altered) && !holds(repeated), "{at} in {set:b} of {count}");
+                }
             }
         }
     }

@@ -19,6 +19,7 @@ mod objects;
 mod origin;
 mod pins;
 mod recovery;
+mod runs;
 mod stale_requests;
 mod values;
 mod wall_clock;

@@ -7,8 +7,10 @@
 //!    the client has offered to ask again for that many, the call ends here, and replies only with their number.
 //! 2. It finds the values' slots in the local replica, and touches their slabs.
 //! 3. It pins the hits by a log entry. If a value has left its slot before that entry, it finds and pins it again.
-//! 4. It leases the block manifests. If the client allows it, it leases all hits and skips step 3. In a cluster
-//!    with one shard it then adds the parts that the manifests name, which saves the client a second call.
+//! 4. It leases the block manifests.
+//!
+//! If the client allows it, the leader leases all hits instead, and `runs.rs` replaces steps 2 to 4 by one pass. A client
+//! of release 0.3.0 accepts no runs. Its lookup skips step 3, and step 4 leases all hits and adds their parts.
 //!
 //! Step 2 could read a deposed leader's state, so the leader confirms afterwards that it led in that term. The entry of
 //! step 3 proves that. Otherwise step 4 confirms it as `Resolve` does, so that a miss writes no entry.
@@ -18,6 +20,7 @@
 use super::{
     parts,
     resolve::{add_directory_changes, build_reply, readable},
+    runs::{Packed, RunSearch},
 };
 use crate::{
     calls::refusals::{self, unexpected_outcome},
@@ -29,10 +32,12 @@ use crate::{
         validate::{check_namespace, keys_of_shard, pin_duration},
     },
     shard::{
-        HostedShard, read_leases,
+        HostedShard,
+        read_leases::{self, Leased},
         tier::{DiskWait, Repeats},
     },
 };
+use bytes::Bytes;
 use futures::future::{join_all, try_join_all};
 use quarry_meta_state::{
     Feature, Shard,
@@ -170,21 +175,32 @@ pub(crate) async fn lookup(
     }
     let lookup = Lookup { shard, term, namespace, keys, owner, deadline };
 
-    let Hits { manifests, blocks } = lookup.find(request.manifest_bytes);
     // A block is useless without those before it, so the end of a prompt must be evicted first. The last slab gets
     // `used` as its time of use, and each earlier one a millisecond more. A long prompt continues in further calls. So
     // `used` lies a millisecond in the future for each of their keys, which ranks these slabs above theirs.
     let following_keys = request.following.min(u16::MAX.into());
     let used = shard.hosted.log_now()?.after(Duration::from_millis(following_keys.into()));
-    shard.leases.touch_in_order(&slabs_of(&blocks), used);
-    // Manifests count as used later still: they are tiny, and the loss of one would waste all its parts.
-    shard.leases.touch_in_order(&slabs_of(&manifests), used.after(LEASE_MAX));
-
     // The client releases a pin right after its block load, so a pin frees memory sooner than a lease. The leader
     // therefore pins while writers or loads from disk need memory.
     let hits_leased = request.lease_hits && disk_wait == DiskWait::None && !shard.eviction.writers_wait();
     // A part has a key of its own, which may hash to any shard. Only a sole shard is sure to know all parts.
-    let finds_parts = hits_leased && !manifests.is_empty() && groups.shards.len() == 1;
+    let has_all_parts = groups.shards.len() == 1;
+    let wanted_lease = Duration::from_millis(request.lease_ms.into());
+    if hits_leased && request.accepts_runs && !wanted_lease.is_zero() {
+        let manifest_bytes = request.manifest_bytes;
+        let search = RunSearch { namespace, keys: &lookup.keys, manifest_bytes, group, has_all_parts, used };
+        let (runs, mut leased) = lookup.lease_runs(&search, wanted_lease, confirmation).await?;
+        add_directory_changes(groups, &mut leased, request.seen);
+        record_metrics(shard, namespace, request.tally, false);
+        return Ok(v1::LookupReply { hits_leased, runs, leased: Some(leased), ..Default::default() });
+    }
+
+    let Hits { manifests, blocks } = lookup.find(request.manifest_bytes);
+    shard.leases.touch_in_order(&slabs_of(&blocks), used);
+    // Manifests count as used later still: they are tiny, and the loss of one would waste all its parts.
+    shard.leases.touch_in_order(&slabs_of(&manifests), used.after(LEASE_MAX));
+
+    let finds_parts = hits_leased && !manifests.is_empty() && has_all_parts;
     let search = if finds_parts { Some(PartSearch { group, used }) } else { None };
     let (to_lease, pinned) = match pin_for {
         Some(duration) if !hits_leased && !blocks.is_empty() => {
@@ -192,7 +208,7 @@ pub(crate) async fn lookup(
         }
         _ => ([manifests, blocks].concat(), Pinned::default()),
     };
-    let lease = if to_lease.is_empty() { Duration::ZERO } else { Duration::from_millis(request.lease_ms.into()) };
+    let lease = if to_lease.is_empty() { Duration::ZERO } else { wanted_lease };
     let mut leased = if pinned.has_entry && lease.is_zero() {
         // The entry has confirmed the leadership, and no value needs a lease.
         v1::ResolveReply::default()
@@ -214,6 +230,46 @@ fn slabs_of(hits: &[Hit]) -> Vec<Ordinal> {
 }
 
 impl Lookup<'_> {
+    /// Confirms the leadership, and leases all hits for up to `wanted`. Returns their runs, and the terms of the lease.
+    async fn lease_runs(
+        &self,
+        search: &RunSearch<'_>,
+        wanted: Duration,
+        confirmation: Confirmation,
+    ) -> Result<(Bytes, v1::ResolveReply), Refusal> {
+        let Self { shard, namespace, ref keys, .. } = *self;
+        // A lease may need an entry that raises the horizon, so a miss asks for none.
+        let has_hit = shard.hosted.read(|state| keys.iter().any(|key| state.place_of(namespace, key).is_some()));
+        let wanted = if has_hit { wanted } else { Duration::ZERO };
+        let read = |state: &Shard, now| {
+            let (packed, leased) =
+                if has_hit { search.run(shard, state, now) } else { (Packed::default(), Leased::default()) };
+            ((packed, state.log_time().0), leased)
+        };
+        let ((packed, applied_ms), lease) =
+            read_leases::read_leased(shard, wanted, confirmation, self.deadline, read).await?;
+        self.check_term()?;
+        self.count_added_parts(packed.parts);
+        Ok((packed.bytes, v1::ResolveReply { lease_ms: millis_u32(lease), applied_ms, ..Default::default() }))
+    }
+
+    fn check_term(&self) -> Result<(), Refusal> {
+        if self.shard.hosted.leads()? != self.term {
+            return Err(refusals::not_ready("the leader's term has ended", Duration::ZERO));
+        }
+        Ok(())
+    }
+
+    /// Counts the parts that were found in memory for the disk tier's metrics, which step 1 does for the requested keys.
+    fn count_added_parts(&self, parts: usize) {
+        if parts > 0
+            && self.shard.hosted.read(Shard::values_on_disk) > 0
+            && let Some(meters) = self.shard.meters(self.namespace)
+        {
+            meters.found_by_tier(parts, 0, 0);
+        }
+    }
+
     /// Finds the keys in the local replica. A shard never sees a value's bytes, so it knows a manifest by its length.
     fn find(&self, manifest_bytes: Option<u64>) -> Hits {
         let mut hits = Hits::default();
@@ -258,16 +314,8 @@ impl Lookup<'_> {
             build_reply(state, &shard.trees, values, Some((&shard.eviction.leased_values, now)))
         };
         let (reply, lease) = read_leases::read_leased(shard, wanted, confirmation, self.deadline, read).await?;
-        if shard.hosted.leads()? != self.term {
-            return Err(refusals::not_ready("the leader's term has ended", Duration::ZERO));
-        }
-        if search.is_some()
-            && shard.hosted.read(Shard::values_on_disk) > 0
-            && let Some(meters) = shard.meters(namespace)
-        {
-            let parts_in_memory = reply.items.iter().skip(keys.len()).filter(|part| part.found).count();
-            meters.found_by_tier(parts_in_memory, 0, 0);
-        }
+        self.check_term()?;
+        self.count_added_parts(reply.items.iter().skip(keys.len()).filter(|part| part.found).count());
         Ok(v1::ResolveReply { lease_ms: millis_u32(lease), ..reply })
     }
 

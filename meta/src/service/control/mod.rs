@@ -7,7 +7,7 @@
 //! | `namespaces` | creating namespaces |
 //! | `grant`, `publish`, `seal` | the steps of a write |
 //! | `resolve`, `pins` | descriptors under a lease or a pin |
-//! | `lookup`, `parts` | finding the blocks of a prompt |
+//! | `lookup`, `runs`, `parts` | finding the blocks of a prompt |
 //! | `probe` | `Exists` and `List` |
 //! | `delete` | deleting values |
 //! | `paths` | the clients' reports of failed paths |
@@ -23,6 +23,7 @@ pub(crate) mod pins;
 pub(crate) mod probe;
 pub(crate) mod publish;
 pub(crate) mod resolve;
+mod runs;
 mod seal;
 mod server;
 

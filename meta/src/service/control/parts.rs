@@ -1,7 +1,4 @@
-//! Finds the parts of blocks for `lookup.rs`, which saves the client a second call.
-//!
-//! A meta node cannot read a block manifest, because the bytes are on a data node. It can often derive the manifest
-//! from the key, version and checksum that the shard has recorded, and so learns the keys of the parts.
+//! Finds the parts of blocks for a client of release 0.3.0, which accepts no runs. `runs.rs` does so for later clients.
 
 use super::resolve::readable;
 use quarry_meta_state::{Shard, shard::Resolved};

@@ -12,7 +12,7 @@
 //! | [`plan`] | placing slabs | |
 //! | [`home`] | the nodes that a writer's slabs go to | |
 //! | `writes` | grants, commits and deletes | *Fresh space*, *No partial copies*, *Idempotent commits* |
-//! | `read` | queries | |
+//! | `read`, `cursor` | queries | |
 //! | `leases` | the lease horizon | *Leases hold* |
 //! | `pins` | keeping values in place for long reads | *Leases hold*, *Nothing leaks* |
 //! | `pin_table` | the pins and their counts | |
@@ -32,6 +32,7 @@
 mod check;
 mod command;
 mod copies;
+mod cursor;
 pub mod durable;
 mod eviction;
 mod footprint;
@@ -67,6 +68,7 @@ pub use copies::moves::{CompactionRequest, PlannedMove, Sparse};
 pub use copies::re_sign::ReSignedBatch;
 pub use copies::replenish;
 pub use copies::revoked::RevokedValue;
+pub use cursor::{Cursor, ResidentValue};
 pub use eviction::ages::Ages;
 pub use eviction::candidates::SlabUse;
 pub use eviction::cold::{ColdCommand, ColdVictim};

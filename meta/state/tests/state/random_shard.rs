@@ -9,9 +9,9 @@ use quarry_meta_state::{
     Entry, RequestId, Shard,
     directory::{FeedChange, Policy},
     shard::{
-        Attested, BatchRef, CheckedCopy, CommitEntry, CompactionRequest, Covers, DeleteKey, GrantRequest, KeepPins,
-        Mode, MoveRequest, Need, PinRequest, PinRuns, Proposed, Publish, ReSignedBatch, ShardCommand, ShardOutcome,
-        Shortage, SlotRef, SlotRun, Sparse, Watermarks,
+        Attested, BatchRef, CheckedCopy, CommitEntry, CompactionRequest, Covers, Cursor, DeleteKey, GrantRequest,
+        KeepPins, Mode, MoveRequest, Need, PinRequest, PinRuns, Proposed, Publish, ReSignedBatch, ShardCommand,
+        ShardOutcome, Shortage, SlotRef, SlotRun, Sparse, Watermarks,
     },
 };
 use quarry_wire::{
@@ -297,6 +297,7 @@ impl History {
         self.apply(ShardCommand::ApplyFeed(slice));
     }
     fn run(&mut self, step: Step) {
+        check_cursor(&self.bench.shard, self.log.len());
         let nodes_of = |mask: u8| (1..=4u64).filter(move |node| mask >> (node - 1) & 1 == 1);
         match step {
             Step::Wait(ms) => {
@@ -540,6 +541,16 @@ impl History {
                 self.apply(command);
             }
         }
+    }
+}
+
+/// A cursor must agree with the index, whichever slots it guesses. `turn` varies the order of the keys.
+fn check_cursor(shard: &Shard, turn: usize) {
+    let mut cursor = Cursor::new(shard, SPACE);
+    for name in (0..7).map(|index| key(&format!("k{}", index * turn % 7))) {
+        let found = cursor.find(&name).map(|it| (it.version, Vec::from_iter(it.leaves.into_iter().flatten())));
+        let resolved = shard.resolve(SPACE, &name);
+        assert_eq!(found, resolved.map(|it| (it.version, it.copies.iter().map(|at| (at.batch, at.leaf)).collect())));
     }
 }
 
