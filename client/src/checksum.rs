@@ -3,7 +3,7 @@
 //! Checksumming touches every byte, so a payload that must also be copied is copied in the same pass. One core
 //! sums about 24 GB/s and a card moves 50, so a large call shares the work with other threads of its runtime.
 
-use bytes::Bytes;
+use crate::gather::Gather;
 use crc_fast::{CrcAlgorithm, Digest};
 use parking_lot::Mutex;
 use std::sync::{Arc, OnceLock, Weak};
@@ -31,19 +31,30 @@ impl Sum {
     pub(crate) fn of(payload: &[u8]) -> Self {
         Self { bytes: payload.len() as u64, crc: of(payload) }
     }
+
+    /// The sum of the payload that `buffers` form together.
+    pub(crate) fn of_all(buffers: impl Iterator<Item = impl AsRef<[u8]>>) -> Self {
+        let mut sum = Digest::new(CrcAlgorithm::Crc32Iscsi);
+        let mut bytes = 0;
+        for buffer in buffers {
+            sum.update(buffer.as_ref());
+            bytes += buffer.as_ref().len() as u64;
+        }
+        Self { bytes, crc: narrow(sum.finalize()) }
+    }
 }
 
 /// The checksum of a payload, computed by the first thread that wants it. It then no longer holds the payload.
 #[derive(Debug)]
 pub(crate) struct SharedSum {
-    payload: Mutex<Bytes>,
+    payload: Mutex<Gather>,
     crc: OnceLock<u32>,
 }
 
 impl SharedSum {
     /// Starts helper tasks that sum `payloads` in their order. Returns an empty list if that does not pay.
-    pub(crate) fn start<'a>(payloads: impl Iterator<Item = &'a Bytes> + Clone) -> Vec<Arc<Self>> {
-        if payloads.clone().map(Bytes::len).sum::<usize>() < SHARED_CALL_BYTES_MIN || helpers() == 0 {
+    pub(crate) fn start<'a>(payloads: impl Iterator<Item = &'a Gather> + Clone) -> Vec<Arc<Self>> {
+        if payloads.clone().map(Gather::len).sum::<usize>() < SHARED_CALL_BYTES_MIN || helpers() == 0 {
             return Vec::new();
         }
         let sums: Vec<_> =
@@ -66,7 +77,7 @@ impl SharedSum {
 
     /// Waits for at most the rest of one payload's checksum.
     pub(crate) fn get(&self) -> u32 {
-        *self.crc.get_or_init(|| of(&std::mem::take(&mut *self.payload.lock())))
+        *self.crc.get_or_init(|| Sum::of_all(std::mem::take(&mut *self.payload.lock()).buffers()).crc)
     }
 }
 
@@ -96,17 +107,26 @@ pub(crate) fn of(bytes: &[u8]) -> u32 {
 
 /// Copies `from` to `to`, which must have the same length, and returns the checksum of the copy.
 pub(crate) fn copied(from: &[u8], to: &mut [u8]) -> u32 {
-    assert_eq!(from.len(), to.len(), "source and destination must have the same length");
-    if from.len() <= PIECE_BYTES {
-        to.copy_from_slice(from);
-        return of(to);
+    gathered([from], to)
+}
+
+/// Like [`copied`], from several buffers.
+pub(crate) fn gathered(buffers: impl IntoIterator<Item = impl AsRef<[u8]>>, to: &mut [u8]) -> u32 {
+    // A small payload stays in the cache anyway, and is summed faster in one call.
+    let mut sum = if to.len() > PIECE_BYTES { Some(Digest::new(CrcAlgorithm::Crc32Iscsi)) } else { None };
+    let mut end = 0;
+    for buffer in buffers {
+        for piece in buffer.as_ref().chunks(PIECE_BYTES) {
+            let copy = &mut to[end..end + piece.len()];
+            copy.copy_from_slice(piece);
+            if let Some(sum) = &mut sum {
+                sum.update(copy);
+            }
+            end += piece.len();
+        }
     }
-    let mut sum = Digest::new(CrcAlgorithm::Crc32Iscsi);
-    for (from, to) in from.chunks(PIECE_BYTES).zip(to.chunks_mut(PIECE_BYTES)) {
-        to.copy_from_slice(from);
-        sum.update(to);
-    }
-    narrow(sum.finalize())
+    assert_eq!(end, to.len(), "source and destination must have the same length");
+    sum.map_or_else(|| of(to), |sum| narrow(sum.finalize()))
 }
 
 fn narrow(sum: u64) -> u32 {
@@ -116,6 +136,7 @@ fn narrow(sum: u64) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use bytes::Bytes;
     use proptest::prelude::*;
 
     #[test]
@@ -129,11 +150,13 @@ mod tests {
         fn checksums_match_the_reference_implementation(
             bytes in proptest::collection::vec(any::<u8>(), 0..3 * PIECE_BYTES),
             start in 0_usize..64,
+            buffer_bytes in 1..2 * PIECE_BYTES,
         ) {
             let bytes = &bytes[start.min(bytes.len())..];
             let mut copy = vec![0; bytes.len()];
             prop_assert_eq!(of(bytes), crc32c::crc32c(bytes));
-            prop_assert_eq!(copied(bytes, &mut copy), crc32c::crc32c(bytes));
+            prop_assert_eq!(Sum::of_all(bytes.chunks(buffer_bytes)).crc, crc32c::crc32c(bytes));
+            prop_assert_eq!(gathered(bytes.chunks(buffer_bytes), &mut copy), crc32c::crc32c(bytes));
             prop_assert_eq!(bytes, &copy[..]);
         }
     }
@@ -141,8 +164,10 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
     async fn helpers_sum_a_large_call_ahead_and_then_let_go_of_its_payloads() {
         let payloads: Vec<Bytes> = (0..16).map(|byte| Bytes::from(vec![byte; 1 << 20])).collect();
-        assert!(SharedSum::start(payloads[..2].iter()).is_empty());
-        let sums = SharedSum::start(payloads.iter());
+        let gathers = Vec::from_iter(payloads.iter().cloned().map(Gather::from));
+        assert!(SharedSum::start(gathers[..2].iter()).is_empty());
+        let sums = SharedSum::start(gathers.iter());
+        drop(gathers);
         while sums[15].crc.get().is_none() {
             yield_now().await;
         }

@@ -38,6 +38,7 @@ mod client;
 mod config;
 mod endpoints;
 mod error;
+mod gather;
 mod limits;
 mod metrics;
 mod namespace;

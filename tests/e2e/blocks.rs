@@ -43,8 +43,19 @@ pub(crate) fn keys(numbers: Range<u64>) -> Vec<BlockKey> {
 
 /// Stores blocks whose buffers have `lengths`. The bytes of a buffer follow from its number and its block's.
 pub(crate) async fn store(blocks: &BlockClient, numbers: Range<u64>, lengths: &[usize], group: Option<Group>) {
+    store_under(blocks, keys(numbers.clone()), numbers, lengths, group).await;
+}
+
+/// Like [`store`], with a key for each number.
+pub(crate) async fn store_under(
+    blocks: &BlockClient,
+    keys: Vec<BlockKey>,
+    numbers: Range<u64>,
+    lengths: &[usize],
+    group: Option<Group>,
+) {
     let buffers = |block: u64| (block << 12..).zip(lengths).map(|(seed, it)| Bytes::from(pattern(seed, *it))).collect();
-    let stored = blocks.store(keys(numbers.clone()).into_iter().zip(numbers.map(buffers)).collect(), group).await;
+    let stored = blocks.store(keys.into_iter().zip(numbers.map(buffers)).collect(), group).await;
     assert!(stored.ok.iter().all(|ok| *ok), "{:?}", stored.error);
 }
 
@@ -55,10 +66,21 @@ pub(crate) async fn load(
     lengths: &[usize],
     group: Option<Group>,
 ) -> Outcome {
+    load_under(blocks, &keys(numbers.clone()), numbers, lengths, group).await
+}
+
+/// Like [`load`], with a key for each number.
+pub(crate) async fn load_under(
+    blocks: &BlockClient,
+    keys: &[BlockKey],
+    numbers: Range<u64>,
+    lengths: &[usize],
+    group: Option<Group>,
+) -> Outcome {
     let bytes = numbers.clone().count() * lengths.iter().map(|it| it + 4_096).sum::<usize>();
     let memory = blocks.client().unwrap().buffers(bytes).unwrap();
     let buffers = numbers.clone().map(|_| lengths.iter().map(|it| memory.try_take(*it).unwrap()).collect()).collect();
-    let (buffers, outcome) = blocks.load(&keys(numbers.clone()), group).read_into(buffers).await;
+    let (buffers, outcome) = blocks.load(keys, group).read_into(buffers).await;
     for ((block, buffers), ok) in numbers.zip(buffers).zip(&outcome.ok) {
         assert!(buffers.iter().map(|it| it.len()).eq(lengths.iter().copied()), "the caller gets its buffers back");
         if !ok {

@@ -38,3 +38,4 @@ mod trust;
 mod validation;
 mod values;
 mod versions;
+mod whole_blocks;

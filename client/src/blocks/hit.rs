@@ -13,7 +13,8 @@ use std::sync::{Arc, atomic::AtomicBool};
 pub(super) struct Hit {
     pub(super) manifest: Option<Manifest>,
     pub(super) parts: Vec<Key>,
-    /// The descriptors of the parts, with their pin or lease. Invariant: it has the versions that the lookup found.
+    /// The descriptors of the parts, with their pin or lease. Invariant: it has the versions and lengths that the lookup
+    /// found, so a read proves the lengths that were compared with the buffers.
     kept: Mutex<Arc<Kept>>,
     /// Whether the hit is in the queue of [`LatePins`](super::late_pins::LatePins).
     pub(super) is_queued: AtomicBool,
@@ -32,7 +33,7 @@ impl Hit {
         self.kept.lock().is_leased()
     }
 
-    /// Takes the descriptors of `pin`, if it has all parts in the same versions.
+    /// Takes the descriptors of `pin`, if it has all parts in the same versions and lengths.
     ///
     /// The old descriptors are never extended: they may name a copy that was dropped before the pin.
     pub(super) fn adopt(&self, pin: &Arc<Kept>) {
@@ -48,18 +49,18 @@ impl Hit {
     }
 
     /// Merges the [same](Self::is_same) hit of a `later` lookup into this one. The new lease replaces an old lease, but
-    /// replaces a pin only if that ends sooner.
+    /// never a pin, because its descriptors may be unproven.
     pub(super) fn absorb(&self, later: &Self) {
         let lease = later.kept();
         let mut kept = self.kept.lock();
-        if kept.is_leased() || kept.end() < lease.end() {
+        if kept.is_leased() {
             *kept = lease;
         }
     }
 
     fn all_parts(&self, old: &Kept, new: &Kept, agree: impl Fn(&ValueLocation, &ValueLocation) -> bool) -> bool {
         self.parts.iter().all(|part| match (old.location(part), new.location(part)) {
-            (Some(old), Some(new)) => agree(&old, &new),
+            (Some(old), Some(new)) => old.payload_bytes == new.payload_bytes && agree(&old, &new),
             _ => false,
         })
     }

@@ -1,31 +1,33 @@
 //! Finds values at the shard leaders by `Lookup`, which also counts them as used.
 //!
-//! A cluster below state version 10 lacks that call, and gets `Pin` and `Resolve` instead.
+//! Leased hits arrive in runs, which `unpack.rs` takes over unproven. `older.rs` serves meta nodes of older releases.
 //!
 //! Lookups, stores and touches call [`Index::find`]. It builds the requests for each shard, sends them through
-//! `leaders.rs`, verifies the replies, and hands their pins to `keeper.rs`, which renews them.
+//! `leaders.rs`, verifies the other replies, and hands their pins to `keeper.rs`, which renews them.
 //!
 //! A request also carries a *piggyback*: the releases of earlier pins, and counts of hits for the metrics. That saves
 //! them a call of their own.
 
 use super::{
     BlockError,
-    keeper::{Hold, Keeper, Kept, PIN_MS, PIN_TTL, Piggyback},
-    layout::Group,
+    keeper::{Hold, Keeper, Kept, PIN_MS, Piggyback},
+    key::Group,
     leaders::{self, Answer, Support},
+    older,
+    unpack::{AddedParts, PackedReply, unpack},
 };
 use crate::{
-    CallError, GetError, Key, Namespace, Pin,
-    namespace::pins::Described,
-    read::resolve::{self, ResolveOptions, cache::Resolved, signatures::Checks},
+    CallError, Key, Namespace, Pin,
+    namespace::pins::{self, Described},
+    read::resolve::{self, cache::Resolved, signatures::Checks},
     session::{Session, calls},
 };
 use bytes::Bytes;
-use quarry_proto::{cause::Cause, confirmation::Confirmation, v1};
+use quarry_proto::{cause::Cause, v1};
 use quarry_wire::{
     ids::{PinId, ShardId},
     limits::{KEYS_PER_CALL_MAX, PINS_PER_CALL_MAX},
-    manifest::{MANIFEST_BYTES, Manifest},
+    manifest::MANIFEST_BYTES,
     units::millis,
 };
 use std::{sync::Arc, time::Duration};
@@ -72,9 +74,10 @@ impl Access {
 
 /// The values that a call has found.
 pub(super) struct Found {
-    /// One per key.
+    /// The proven values, one per key. A value in the runs of `kept` is absent here.
     pub(super) values: Vec<Resolved>,
     pub(super) kept: Arc<Kept>,
+    pub(super) added: AddedParts,
     /// The index of the first key that exists, but that its shard refused to pin because too much is pinned already.
     pub(super) refused_from: Option<usize>,
 }
@@ -135,7 +138,8 @@ impl Index {
                 _ => {}
             }
         }
-        Box::pin(self.find_in_old_cluster(keys, access, deadline)).await
+        let (values, pin) = Box::pin(older::find(&self.namespace, keys, access.finds_hits(), deadline)).await?;
+        Ok(Found { values, kept: self.keeper.keep(pin, Vec::new()), added: AddedParts::default(), refused_from: None })
     }
 
     async fn look_up(&self, keys: &[Key], later: usize, access: Access, deadline: Instant) -> Result<Found, CallError> {
@@ -185,11 +189,12 @@ impl Index {
             repeats_below: if leaders::may_repeat(session, deadline) { u32::MAX } else { 0 },
             were_loading: 0,
             lease_hits: access.leases_hits(),
+            accepts_runs: access.leases_hits(),
             group_tag: access.group().map(|group| Bytes::copy_from_slice(&group.tag())).unwrap_or_default(),
         }
     }
 
-    /// Takes over the pins and leases of the answers, and verifies their descriptors.
+    /// Takes over the pins and leases of the answers, and verifies the descriptors that are not in runs.
     async fn accept(
         &self,
         keys: &[Key],
@@ -201,6 +206,7 @@ impl Index {
         let namespace = self.namespace.info().id;
         // The replies with values that are leased only to be inspected, such as manifests. No hit keeps them.
         let mut other_leases = Vec::new();
+        let mut packed = Vec::new();
         let mut parts = Vec::new();
         let mut holds = Vec::new();
         let mut failure = None;
@@ -227,19 +233,31 @@ impl Index {
             }
             let mut leased = reply.leased.unwrap_or_default();
             session.control.record_reply(shard.0, leased.applied_ms, leased.changes.take());
+            if !reply.runs.is_empty() && access.leases_hits() {
+                let lease = sent..pins::end(sent, leased.lease_ms.min(HIT_LEASE_MS));
+                packed.push(PackedReply { indices, bytes: reply.runs, lease, revocations: leased.revocations });
+                continue;
+            }
             if leased.items.is_empty() {
                 continue;
             }
             if reply.hits_leased && access.leases_hits() {
-                let keys = with_part_keys(own_keys(), &leased.items, access.group());
+                let keys = older::with_part_keys(own_keys(), &leased.items, access.group());
                 parts.push(Described { shard, sent, ms: HIT_LEASE_MS, keys, reply: leased });
                 holds.push(Hold::Lease);
             } else {
                 other_leases.push((indices, sent, leased));
             }
         }
+
+        let mut pin = Pin::described(self.namespace.shared(), namespace, parts);
+        let mut added = AddedParts::default();
+        match unpack(&session.control, namespace, keys, access.group(), packed, deadline).await {
+            Ok(unpacked) => (pin.runs, added) = unpacked,
+            Err(error) => failure = failure.or(Some(error)),
+        }
         // From here on, an error releases the pins.
-        let kept = self.keeper.keep(Pin::described(self.namespace.shared(), namespace, parts), holds);
+        let kept = self.keeper.keep(pin, holds);
         if let Some(error) = failure {
             return Err(error);
         }
@@ -256,42 +274,6 @@ impl Index {
                 values[*index] = value;
             }
         }
-        Ok(Found { values, kept, refused_from })
+        Ok(Found { values, kept, added, refused_from })
     }
-
-    async fn find_in_old_cluster(&self, keys: &[Key], access: Access, deadline: Instant) -> Result<Found, BlockError> {
-        let session = self.session();
-        let namespace = self.namespace.info().id;
-        if access.finds_hits() {
-            let kept = self.keeper.keep(self.namespace.pin(keys, PIN_TTL).await?, Vec::new());
-            return Ok(Found {
-                values: keys.iter().map(|key| Ok(kept.location(key))).collect(),
-                kept,
-                refused_from: None,
-            });
-        }
-        let options = ResolveOptions { lease: session.options.lease, confirmation: Confirmation::LeaderLease };
-        let values = resolve::all(session, namespace, keys, options, deadline).await;
-        let is_unanswered = |error: &&GetError| matches!(error, GetError::Deadline { .. } | GetError::Call(_));
-        if let Some(error) = values.iter().filter_map(|value| value.as_ref().err()).find(is_unanswered) {
-            return Err(error.clone().into());
-        }
-        let kept = self.keeper.keep(Pin::described(self.namespace.shared(), namespace, Vec::new()), Vec::new());
-        Ok(Found { values, kept, refused_from: None })
-    }
-}
-
-/// The keys of all `items`: the heads, and after them the block parts that the leader has added. The reply omits the
-/// keys of those, so they are computed from each head's key and version.
-///
-/// The items are not verified yet. `search.rs` therefore derives each manifest again from its verified descriptor.
-fn with_part_keys(mut heads: Vec<Key>, items: &[v1::Resolved], group: Option<Group>) -> Vec<Key> {
-    let derive = |(head, item): (&Key, &v1::Resolved)| {
-        let version = item.version.clone()?.try_into().ok()?;
-        Manifest::derive(head, version, group.map(Group::tag), item.payload_crc)
-    };
-    let manifests = heads.iter().zip(items).filter(|(_, item)| item.payload_bytes == MANIFEST_BYTES).filter_map(derive);
-    let parts = Vec::from_iter(manifests.flat_map(Manifest::part_keys).take(items.len().saturating_sub(heads.len())));
-    heads.extend(parts);
-    heads
 }

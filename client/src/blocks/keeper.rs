@@ -52,7 +52,7 @@ struct Unsent {
 /// The values that a lookup has found. Its pins are renewed until it is dropped, and its leases are not.
 pub(super) struct Kept {
     pin: Pin,
-    /// One for each shard's reply in `pin`. Empty in a cluster without `Lookup`, where `pin` is an ordinary pin that
+    /// One for each part of `pin`. Empty in a cluster without `Lookup`, where `pin` is an ordinary pin that
     /// has its own calls to renew and release it.
     holds: Vec<Hold>,
     keeper: Arc<Keeper>,
@@ -231,7 +231,7 @@ impl Keeper {
 impl Kept {
     /// Whether some of the values are only leased.
     pub(super) fn is_leased(&self) -> bool {
-        self.holds.iter().any(|hold| matches!(hold, Hold::Lease))
+        !self.pin.runs.is_empty() || self.holds.iter().any(|hold| matches!(hold, Hold::Lease))
     }
 }
 

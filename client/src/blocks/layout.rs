@@ -1,49 +1,34 @@
 //! How a block is stored as values.
 //!
-//! A block of one part is the value of its *head* key. Any other block has a manifest there, which is written last.
+//! A *whole* block is the value of its *head* key (`key.rs`). Any other block has a manifest there, which is written last.
 //! Each writer names its parts with an [ID](quarry_wire::manifest) of its own, so a block never mixes two writers.
+//! The ID starts with the tag of the block's group, so that a clear finds the parts.
 //!
-//! ```text
-//! head key = "kv1/" ‖ first 16 bytes of SHA-256(the engine's key), in hex
-//! marker   = "kv1/cleared/" ‖ the group's tag in hex
-//! ```
-//!
-//! A block of a *group* always has a manifest, and its ID starts with the group's tag: the first 6 bytes of the SHA-256
-//! of the group's name. One listing therefore finds the parts of a group.
-//!
-//! The length tells a manifest from a block, so a block of exactly that length also gets a manifest.
-//!
-//! The *marker* of a group is a value that exists once the group has been cleared (`clear.rs`).
+//! Writers may choose differently for one key. A reader tells a manifest from a whole block by its length.
 
-use super::BlockError;
-use crate::{Key, PutItem, Version};
+use super::{BlockError, BlockKey, Group};
+use crate::{Key, PutItem, PutMode, Version, write::Put};
 use bytes::Bytes;
 use quarry_wire::{
-    limits::GROUP_MARKER_PREFIX,
-    manifest::{GroupTag, MANIFEST_BYTES, Manifest, PARTS_MAX},
+    limits::extent_bytes,
+    manifest::{MANIFEST_BYTES, Manifest, PARTS_MAX},
 };
-use sha2::{Digest as _, Sha256};
 
 /// Larger buffers are stored in parts of this size. Larger parts would leave much of an extent unused: one of 64 MiB
 /// holds a single value of 32 MiB and its header.
 pub const PART_BYTES: usize = 2 << 20;
+/// Up to this size, a block whose key [carries its group](BlockKey::in_group) is stored as one value. The limit is lower in
+/// regions of under 1 GiB, and on congested links.
+pub const WHOLE_BYTES: usize = 4 << 20;
+/// Buffers are joined up to this fraction of an extent, which bounds the space that is left over at its end.
+const EXTENT_DIVISOR: u64 = 16;
 
-/// The key of a block. It is a hash of the engine's key, which may have any length.
-#[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub struct BlockKey(pub(super) Key);
-
-impl BlockKey {
-    /// The block that the engine calls `name`.
-    pub fn new(name: impl AsRef<[u8]>) -> Self {
-        Self(key(&hex::encode(&Sha256::digest(name)[..16])))
-    }
-
-    /// The key of the value that exists once the block is complete. A router can ask for it with
-    /// [`exists_many`](crate::Namespace::exists_many), which neither locks the block nor counts as a use.
-    #[must_use]
-    pub const fn head(&self) -> &Key {
-        &self.0
-    }
+/// The size up to which buffers are joined, given the smallest region and the slice that congested links allow.
+pub(super) fn whole_bytes_max(region_bytes: u64, slice_kib: Option<usize>) -> usize {
+    let by_extent = usize::try_from(extent_bytes(region_bytes) / EXTENT_DIVISOR).expect("an extent fits in memory");
+    // A value must arrive within one budget, whereas parts can take several.
+    let by_link = slice_kib.map_or(WHOLE_BYTES, |kib| kib << 10);
+    WHOLE_BYTES.min(by_extent).min(by_link)
 }
 
 /// Checks that buffers of these lengths can form a block.
@@ -60,64 +45,47 @@ pub fn check_block(lengths: impl IntoIterator<Item = usize>) -> Result<(), Block
 
 /// The values that store one block.
 pub(super) struct Values {
-    pub(super) head: PutItem,
-    /// The version of the head, from which the keys of the parts follow.
-    pub(super) version: Version,
-    /// Absent if the block has no group and fits under its head key.
+    /// The keys of the parts follow from its version.
+    pub(super) head: Put,
+    /// Absent for a whole block.
     pub(super) manifest: Option<Manifest>,
     pub(super) parts: Vec<PutItem>,
 }
 
 impl Values {
-    /// `version` must be used for no other block.
+    /// `version` must be used for no other block. `job_group` applies only to a plain key.
     pub(super) fn new(
-        BlockKey(head): BlockKey,
+        key: BlockKey,
         version: Version,
-        buffers: &[Bytes],
-        group: Option<Group>,
+        buffers: Vec<Bytes>,
+        job_group: Option<Group>,
+        whole_bytes_max: usize,
     ) -> Result<Self, BlockError> {
         check_block(buffers.iter().map(Bytes::len))?;
-        let mut parts = Vec::with_capacity(buffers.len());
-        for buffer in buffers {
-            parts.extend(buffer.chunks(PART_BYTES).map(|part| buffer.slice_ref(part)));
+        let bytes: usize = buffers.iter().map(Bytes::len).sum();
+        let count: usize = buffers.iter().map(|buffer| buffer.len().div_ceil(PART_BYTES)).sum();
+        let own_group = key.group();
+        let may_be_whole = match own_group {
+            Some(_) => count == 1 || bytes <= whole_bytes_max,
+            // A clear cannot list plain keys. And clients before release 0.4.0 would find joined buffers, but could
+            // neither load nor replace them.
+            None => count == 1 && job_group.is_none(),
+        };
+        if may_be_whole && bytes as u64 != MANIFEST_BYTES {
+            let head = Put { key: key.0, payload: buffers.into_iter().collect(), mode: PutMode::Create, version };
+            return Ok(Self { head, manifest: None, parts: Vec::new() });
         }
-        if let (None, [part]) = (group, &parts[..])
-            && part.len() as u64 != MANIFEST_BYTES
-        {
-            return Ok(Self { head: PutItem::create(head, part.clone()), version, manifest: None, parts: Vec::new() });
-        }
-        let count = parts.len().try_into().expect("the parts were counted");
-        let manifest = Manifest::new(&head, version, group.map(Group::tag), count);
+
+        let tag = own_group.or(job_group).map(Group::tag);
+        let manifest = Manifest::new(&key.0, version, tag, count.try_into().expect("the parts were counted"));
+        let parts = buffers.iter().flat_map(|buffer| buffer.chunks(PART_BYTES).map(|part| buffer.slice_ref(part)));
         let parts = manifest.part_keys().zip(parts).map(|(key, bytes)| PutItem::create(key, bytes)).collect();
-        Ok(Self { head: PutItem::create(head, manifest.encode()), version, manifest: Some(manifest), parts })
-    }
-}
-
-fn key(suffix: &str) -> Key {
-    Key::new(format!("kv1/{suffix}")).expect("the key has under 50 bytes")
-}
-
-/// Blocks that are cleared together, such as those of one model.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Group(GroupTag);
-
-impl Group {
-    /// The group with this name. It is no part of the keys of its blocks.
-    pub fn new(name: impl AsRef<[u8]>) -> Self {
-        Self(*Sha256::digest(name).first_chunk().expect("a digest is longer than a tag"))
+        Ok(Self { head: Put::new(PutItem::create(key.0, manifest.encode()), version), manifest: Some(manifest), parts })
     }
 
-    pub(super) const fn tag(self) -> GroupTag {
-        self.0
-    }
-
-    pub(super) fn part_prefix(self) -> Key {
-        key(&hex::encode(self.0))
-    }
-
-    /// The key that exists once the group has been cleared.
-    pub(super) fn marker_key(self) -> Key {
-        Key::new(format!("{GROUP_MARKER_PREFIX}{}", hex::encode(self.0))).expect("the key has 24 bytes")
+    /// The key and the length of each value.
+    pub(super) fn lengths(&self) -> impl Iterator<Item = (&Key, usize)> {
+        self.parts.iter().map(|part| (&part.key, part.bytes.len())).chain([(&self.head.key, self.head.payload.len())])
     }
 }
 
@@ -125,30 +93,47 @@ impl Group {
 mod tests {
     use super::*;
 
-    fn values(lengths: &[usize], group: Option<Group>) -> Result<Values, BlockError> {
-        Values::new(
-            BlockKey::new("abc"),
-            Version::default(),
-            &Vec::from_iter(lengths.iter().map(|it| vec![0; *it].into())),
-            group,
-        )
+    fn values(key: BlockKey, lengths: &[usize], group: Option<Group>) -> Result<Values, BlockError> {
+        let buffers = lengths.iter().map(|it| vec![0; *it].into()).collect();
+        Values::new(key, Version::default(), buffers, group, WHOLE_BYTES)
     }
 
     #[test]
     fn the_stored_layout_never_changes() {
-        let Values { head, parts, .. } = values(&[PART_BYTES + 1, 0, 5], Some(Group::new("abc"))).unwrap();
-        assert_eq!(head.key.as_bytes(), b"kv1/ba7816bf8f01cfea414140de5dae2223");
-        assert_eq!((&head.bytes[..6], &head.bytes[16..]), (&b"\xba\x78\x16\xbf\x8f\x01"[..], &b"\x03\0\0\0KVM"[..]));
-        let named = Vec::from_iter(Manifest::decode(&head.bytes).unwrap().part_keys());
-        assert_eq!(named[2].as_bytes(), format!("kv1/{}/2", hex::encode(&head.bytes[..16])).as_bytes());
-        let written = Vec::from_iter(parts.iter().map(|part| (&part.key, part.bytes.len())));
-        assert_eq!(written, [(&named[0], PART_BYTES), (&named[1], 1), (&named[2], 5)]);
+        let block = values(BlockKey::new("abc"), &[PART_BYTES + 1, 0, 5], Some(Group::new("abc"))).unwrap();
+        let manifest = block.head.payload.buffers().next().unwrap();
+        assert_eq!((&manifest[..6], &manifest[16..]), (&b"\xba\x78\x16\xbf\x8f\x01"[..], &b"\x03\0\0\0KVM"[..]));
+        let named = Vec::from_iter(Manifest::decode(manifest).unwrap().part_keys());
+        assert_eq!(named[2].as_bytes(), format!("kv1/{}/2", hex::encode(&manifest[..16])).as_bytes());
+        let written = Vec::from_iter(block.lengths());
+        assert_eq!(
+            written,
+            [(&named[0], PART_BYTES), (&named[1], 1), (&named[2], 5), (BlockKey::new("abc").head(), 23)]
+        );
     }
 
     #[test]
-    fn only_a_single_part_that_no_manifest_resembles_is_stored_under_its_head() {
-        let has_manifest = |lengths: &[usize]| values(lengths, None).unwrap().manifest.is_some();
+    fn a_plain_key_holds_only_a_single_part_that_no_manifest_resembles() {
+        let plain = |lengths: &[usize], group| values(BlockKey::new("abc"), lengths, group);
+        let has_manifest = |lengths: &[usize]| plain(lengths, None).unwrap().manifest.is_some();
         assert_eq!([&[22][..], &[PART_BYTES], &[23], &[1, 1]].map(has_manifest), [false, false, true, true]);
-        assert!(values(&[0], None).is_err() && values(&[1; 4_097], None).is_err());
+        assert!(plain(&[22], Some(Group::new("model"))).unwrap().manifest.is_some());
+        assert!(plain(&[0], None).is_err() && plain(&[1; 4_097], None).is_err());
+    }
+
+    #[test]
+    fn a_grouped_key_holds_up_to_4_mib_and_gives_its_group_to_the_parts_of_other_blocks() {
+        let (own, other) = (Group::new("own"), Some(Group::new("other")));
+        let manifest = |lengths: &[usize]| values(BlockKey::in_group(own, "abc"), lengths, other).unwrap().manifest;
+        assert_eq!([&[22][..], &[23, 0, 1], &[WHOLE_BYTES], &[1 << 10; 4_096]].map(manifest), [None; 4]);
+        for lengths in [&[23][..], &[20, 3], &[WHOLE_BYTES, 1]] {
+            assert!(manifest(lengths).unwrap().is_in(own.tag()));
+        }
+    }
+
+    #[test]
+    fn small_regions_and_congested_links_lower_the_size_of_whole_blocks() {
+        assert_eq!([64 << 20, 1 << 30, 16 << 30].map(|it| whole_bytes_max(it, None)), [256 << 10, 4 << 20, 4 << 20]);
+        assert_eq!([512, 8_192].map(|kib| whole_bytes_max(1 << 30, Some(kib))), [512 << 10, 4 << 20]);
     }
 }

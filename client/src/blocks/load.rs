@@ -1,26 +1,28 @@
 //! Reads hits into an engine's memory. A part whose lease ends before it has arrived is pinned and read again.
 //!
-//! The block client calls [`load`]. A block counts as loaded only if all its parts have arrived.
+//! The block client calls [`load`]. A block counts as loaded only if all its parts have arrived. A whole block
+//! is a single part, which fills all its buffers.
 
 use super::{
     BlockError, Outcome,
     guard::{Guard, Route, Transferred, slices},
     hit::Hit,
     index::Index,
+    key::{Group, carries_group},
     late_pins,
-    layout::{Group, PART_BYTES},
+    layout::PART_BYTES,
     lookup::Finder,
 };
-use crate::{Buffer, GetError, Key};
+use crate::{Buffer, GetError, Key, read::scatter::Scatter};
 use futures::future::join_all;
 use parking_lot::Mutex;
-use std::sync::Arc;
+use std::{ops::Range, sync::Arc};
 
-/// The caller's buffers, cut into the parts of their blocks.
+/// The caller's buffers, cut to at most [`PART_BYTES`] each.
 pub(super) struct Targets {
-    /// By block. A part is absent while it is being read.
-    parts: Vec<Vec<Option<Buffer>>>,
-    /// By block, the number of parts of each buffer.
+    /// By block. A buffer is absent while it is being filled.
+    buffers: Vec<Vec<Option<Buffer>>>,
+    /// By block, into how many each of the caller's buffers was cut.
     counts: Vec<Vec<usize>>,
 }
 
@@ -39,7 +41,18 @@ impl Targets {
             }
             parts
         };
-        Self { counts: blocks.iter().map(counts).collect(), parts: blocks.into_iter().map(cut).collect() }
+        Self { counts: blocks.iter().map(counts).collect(), buffers: blocks.into_iter().map(cut).collect() }
+    }
+
+    fn take(&mut self, part: &Part) -> Scatter {
+        let places = &mut self.buffers[part.block][part.buffers.clone()];
+        Scatter::new(places.iter_mut().filter_map(Option::take)).expect("a part has one read at a time")
+    }
+
+    fn give_back(&mut self, part: &Part, buffers: Scatter) {
+        for (index, buffer) in part.buffers.clone().zip(buffers.into_buffers()) {
+            self.buffers[part.block][index] = Some(buffer);
+        }
     }
 
     pub(super) fn into_buffers(self) -> Vec<Vec<Buffer>> {
@@ -47,7 +60,7 @@ impl Targets {
             let mut parts = parts.into_iter().flatten();
             counts.into_iter().filter_map(|count| parts.by_ref().take(count).reduce(Buffer::join)).collect()
         };
-        self.parts.into_iter().zip(self.counts).map(join).collect()
+        self.buffers.into_iter().zip(self.counts).map(join).collect()
     }
 }
 
@@ -55,6 +68,8 @@ struct Part {
     /// The index of its block in the job, and its own in the block.
     block: usize,
     number: usize,
+    /// The buffers that it fills, among those that [`Targets`] has for its block.
+    buffers: Range<usize>,
     bytes: usize,
     hit: Arc<Hit>,
 }
@@ -75,20 +90,21 @@ pub(super) async fn load(
     group: Option<Group>,
 ) -> Outcome {
     let mut outcome = Outcome::misses(heads.len());
-    if heads.len() != targets.parts.len() {
-        outcome.fail(BlockError::Invalid { why: format!("{} keys, but {} blocks", heads.len(), targets.parts.len()) });
+    if heads.len() != targets.buffers.len() {
+        outcome
+            .fail(BlockError::Invalid { why: format!("{} keys, but {} blocks", heads.len(), targets.buffers.len()) });
         return outcome;
     }
     let unlocked: Vec<Key> =
         heads.into_iter().zip(&locked).filter(|(_, it)| it.is_none()).map(|(head, _)| head).collect();
     let mut found = finder.find_unlocked(&unlocked, group, &mut outcome).await.into_iter();
     let mut parts = Vec::new();
-    for (block, (buffers, locked)) in targets.parts.iter().zip(locked).enumerate() {
+    for (block, (buffers, locked)) in targets.buffers.iter().zip(locked).enumerate() {
         let Some(hit) = locked.or_else(|| found.next().flatten()) else { continue };
-        let sizes = buffers.iter().flatten().map(Buffer::len);
-        if outcome.check(check_shape(sizes.clone(), &hit)).is_some() {
+        let own = parts_of(block, buffers, &hit);
+        if outcome.check(check_shape(own.clone().map(|part| part.bytes), &hit)).is_some() {
             outcome.ok[block] = true;
-            parts.extend(sizes.enumerate().map(|(number, bytes)| Part { block, number, bytes, hit: Arc::clone(&hit) }));
+            parts.extend(own);
         }
     }
     let mut unread = vec![0_usize; outcome.ok.len()];
@@ -114,6 +130,19 @@ pub(super) async fn load(
         *is_ok &= unread == 0;
     }
     outcome
+}
+
+/// Assigns the `buffers` of a block to the parts of its `hit`. Only a grouped key can hold several buffers in one value.
+fn parts_of(block: usize, buffers: &[Option<Buffer>], hit: &Arc<Hit>) -> impl Iterator<Item = Part> + Clone {
+    let is_joined = hit.manifest.is_none() && carries_group(&hit.parts[0]);
+    let per_part = if is_joined { buffers.len().max(1) } else { 1 };
+    buffers.chunks(per_part).enumerate().map(move |(number, own)| Part {
+        block,
+        number,
+        buffers: number * per_part..(number + 1) * per_part,
+        bytes: own.iter().flatten().map(Buffer::len).sum(),
+        hit: Arc::clone(hit),
+    })
 }
 
 /// Checks that the buffers have the sizes of the stored parts. A shorter part would leave stale bytes in the block.
@@ -171,25 +200,28 @@ async fn read(
     let mut reads = Vec::new();
     for together in parts.chunk_by(|(one, _), (next, _)| Arc::ptr_eq(one, next)) {
         let mut targets = targets.lock();
-        let mut items = Vec::with_capacity(together.len());
-        for (_, part) in together {
-            let buffer = targets.parts[part.block][part.number].take().expect("a part has one read at a time");
-            items.push((part.key().clone(), buffer));
-        }
+        let items = together.iter().map(|(_, part)| (part.key().clone(), targets.take(part))).collect();
         let (kept, _) = &together[0];
-        reads.push(kept.get_into_many(items));
+        reads.push(kept.get_scattered(items));
     }
     let results = join_all(reads).await;
     let mut lapsed = Vec::new();
-    for ((kept, part), (buffer, got)) in parts.into_iter().zip(results.into_iter().flatten()) {
-        targets.lock().parts[part.block][part.number] = Some(buffer);
+    for ((kept, part), (buffers, got)) in parts.into_iter().zip(results.into_iter().flatten()) {
+        targets.lock().give_back(&part, buffers);
         if matches!(got, Err(GetError::Corrupt { .. })) {
             guard.discard(part.key().clone(), kept.version(part.key()));
         }
         if kept.is_leased() && matches!(got, Err(GetError::PinOver)) {
             lapsed.push(part);
         } else {
-            let was_found = got.map(|it| it.is_some()).map_err(|error| guard.explain(error));
+            let was_found = match got {
+                // `check_shape` may have seen a length that was not proven yet.
+                Ok(Some(got)) if got.len != part.bytes => {
+                    Err(BlockError::Invalid { why: format!("a block part has {} bytes, not {}", got.len, part.bytes) })
+                }
+                Ok(got) => Ok(got.is_some()),
+                Err(error) => Err(guard.explain(error)),
+            };
             found.push(PartResult { block: part.block, was_found });
         }
     }

@@ -33,9 +33,11 @@ impl Locks {
         &lock.block
     }
 
-    /// Whether `head` is locked with the pin of another block than `hit`, which has been moved or stored again.
+    /// Whether `head` is locked with a pin that cannot serve `hit`: the block has been moved or stored again, or the
+    /// pin's renewals have failed, so that it ends before the lease.
     pub(super) fn has_other_pin(&self, head: &Key, hit: &Hit) -> bool {
-        self.0.get(head).is_some_and(|lock| !lock.block.is_leased() && !lock.block.is_same(hit))
+        let Some(Lock { block, .. }) = self.0.get(head) else { return false };
+        !block.is_leased() && (block.kept().end() < hit.kept().end() || !block.is_same(hit))
     }
 
     pub(super) fn unlock(&mut self, head: &Key) {

@@ -11,8 +11,8 @@ use super::{
     guard::{Guard, Route},
     hit::Hit,
     index::{Access, HIT_LEASE, Index},
+    key::Group,
     late_pins::LatePins,
-    layout::Group,
     locks::Locks,
     pieces::{Distinct, PIECE_BLOCKS, PIECE_VALUES},
     search::Search,
@@ -91,7 +91,9 @@ impl Finder {
         let as_existing = |(head, block): (&Key, &Option<Arc<Hit>>)| {
             Some(Known { head: head.clone(), manifest: block.as_ref()?.manifest })
         };
-        self.uses.looked_up(&distinct.keys, distinct.keys.iter().zip(&found).map_while(as_existing).collect());
+        let known = Vec::from_iter(distinct.keys.iter().zip(&found).map_while(as_existing));
+        let is_rest_absent = outcome.error.is_none() && found[known.len()..].iter().all(Option::is_none);
+        self.uses.looked_up(&distinct.keys, known, is_rest_absent);
         outcome
     }
 

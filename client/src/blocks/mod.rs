@@ -24,7 +24,8 @@
 //! # }
 //! ```
 
-// `layout` maps blocks to values, and `index` finds those at the `leaders`. `lookup` (with `search`), `load`, `store` and
+// `key` names blocks, and `layout` maps them to values. `index` (with `unpack` and `older`) finds those at the `leaders`.
+// `lookup` (with `search`), `load`, `store` (with `inspect`) and
 // `clear` run the jobs, in `pieces`, and `guard` (with `window`, `congestion`, `stall` and `breaker`) limits their time.
 // `locks` holds each `hit`, `late_pins` pins the leased ones, and `keeper` renews the pins. `uses` tells eviction the order
 // of a prompt.
@@ -37,7 +38,9 @@ mod guard;
 mod heads;
 mod hit;
 mod index;
+mod inspect;
 mod keeper;
+mod key;
 mod late_pins;
 mod layout;
 mod leaders;
@@ -45,6 +48,7 @@ mod link;
 mod load;
 mod locks;
 mod lookup;
+mod older;
 mod options;
 mod outcome;
 mod pieces;
@@ -52,12 +56,14 @@ mod search;
 mod stall;
 mod stats;
 mod store;
+mod unpack;
 mod uses;
 mod window;
 
 pub use client::{BlockClient, Load};
 pub use error::BlockError;
-pub use layout::{BlockKey, Group, PART_BYTES, check_block};
+pub use key::{BlockKey, Group, KeyPrefix};
+pub use layout::{PART_BYTES, WHOLE_BYTES, check_block};
 pub use options::BlockOptions;
 pub use outcome::Outcome;
 pub use stats::{BlockStats, JobStats};

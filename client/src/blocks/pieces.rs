@@ -5,10 +5,10 @@
 use crate::Key;
 use std::collections::HashMap;
 
-/// The most blocks in a piece. If each has one part, a single call still finds all their values.
+/// The most blocks in a piece. If each has up to three parts, a single call still finds all their values.
 pub(super) const PIECE_BLOCKS: usize = quarry_wire::limits::KEYS_PER_CALL_MAX / 2;
 /// The most values in a piece.
-pub(super) const PIECE_VALUES: usize = 8_192;
+pub(super) const PIECE_VALUES: usize = quarry_wire::runs::POSITIONS_MAX;
 // The largest block must fit a piece, or its job would never advance.
 const _: () = assert!(PIECE_VALUES > quarry_wire::manifest::PARTS_MAX as usize);
 

@@ -18,7 +18,7 @@ use super::{
     hit::Hit,
     index::{Access, Found, Index},
     keeper::Kept,
-    layout::Group,
+    key::Group,
     pieces::piece_length,
 };
 use crate::Key;
@@ -91,29 +91,45 @@ impl Search<'_> {
 
     /// Reconstructs a manifest from its head's key and version, if the result has the descriptor's CRC. That saves a read.
     fn derive(&self, first: &Found, position: usize) -> Option<Manifest> {
-        let Ok(Some(head)) = &first.values[position] else { return None };
-        if head.payload_bytes != MANIFEST_BYTES {
-            return None;
+        if let Some(manifest) = first.added.manifest(position) {
+            return Some(manifest);
         }
-        Manifest::derive(&self.heads[position], head.version, self.group.map(Group::tag), head.payload_crc)
+        let (version, crc) = match (first.kept.runs.value(position), &first.values[position]) {
+            (Some(head), _) if head.payload_bytes == MANIFEST_BYTES => (head.version, head.payload_crc),
+            (_, Ok(Some(head))) if head.payload_bytes == MANIFEST_BYTES => (head.version, head.payload_crc),
+            _ => return None,
+        };
+        Manifest::derive(&self.heads[position], version, self.group.map(Group::tag), crc)
     }
 
     /// The blocks at `positions`, without those that a clear of the group has hidden. Reads their manifests.
     async fn read_heads(&mut self, first: &Found, positions: &[usize]) -> Result<Vec<Candidate>, BlockError> {
         let namespace = &self.index.namespace;
+        let mut candidates = Vec::with_capacity(positions.len());
+        let mut unread = Vec::new();
+        for &position in positions {
+            match (first.kept.runs.value(position), &first.values[position]) {
+                (Some(head), _) if head.payload_bytes != MANIFEST_BYTES => {
+                    candidates.push(Candidate { position, manifest: None });
+                }
+                (Some(_), _) => unread.push((position, Ok(first.kept.runs.location(&self.heads[position])))),
+                (None, Ok(None)) => {}
+                (None, value) => unread.push((position, value.clone())),
+            }
+        }
+
+        let (positions, values): (Vec<usize>, Vec<_>) = unread.into_iter().unzip();
         let keys: Vec<Key> = positions.iter().map(|position| self.heads[*position].clone()).collect();
-        let values = positions.iter().map(|position| first.values[*position].clone()).collect();
         let read = heads::read(namespace, &keys, values, |it| self.guard.is_readable(it)).await;
-        let mut candidates = Vec::new();
-        for (&position, head) in positions.iter().zip(read) {
+        for (position, head) in positions.into_iter().zip(read) {
             match head {
                 Head::Block(_, manifest) => candidates.push(Candidate { position, manifest }),
                 Head::Failed(_, error) => self.outcome.fail(self.guard.report_manifest(&self.heads[position], error)),
                 Head::Absent | Head::Unusable(_) => {}
             }
         }
-        let manifests = Vec::from_iter(candidates.iter().map(|candidate| candidate.manifest));
-        let accepted = accepts(namespace, self.group, &manifests).await?;
+        let blocks = Vec::from_iter(candidates.iter().map(|it| (&self.heads[it.position], it.manifest)));
+        let accepted = accepts(namespace, self.group, &blocks).await?;
         Ok(candidates.into_iter().zip(accepted).filter(|(_, is_accepted)| *is_accepted).map(|(it, _)| it).collect())
     }
 
@@ -123,12 +139,19 @@ impl Search<'_> {
         let mut unknown = Vec::new();
         let mut keys = Vec::new();
         for candidate in candidates {
-            let parts: Vec<Key> = match candidate.manifest {
-                Some(manifest) => manifest.part_keys().collect(),
-                None => vec![self.heads[candidate.position].clone()],
+            let head = candidate.position;
+            let Some(manifest) = candidate.manifest else {
+                self.enter(candidate, head, vec![self.heads[head].clone()], &first.kept);
+                continue;
             };
-            if candidate.manifest.is_none() || first.kept.describes(&parts[0]) {
-                self.enter(candidate, parts, &first.kept);
+            if let Some((start, parts)) = first.added.parts(head, manifest) {
+                self.enter(candidate, start, parts.to_vec(), &first.kept);
+                continue;
+            }
+            let parts = Vec::from_iter(manifest.part_keys());
+            if first.kept.describes(&parts[0]) {
+                // A leader of release 0.3.0 has added the parts. They are in no run, and are found by their keys.
+                self.enter(candidate, self.heads.len(), parts, &first.kept);
             } else {
                 unknown.push((candidate, keys.len()..keys.len() + parts.len()));
                 keys.extend(parts);
@@ -145,19 +168,19 @@ impl Search<'_> {
                 self.hits.truncate(candidate.position);
                 break;
             }
-            self.enter(candidate, keys[range].to_vec(), &second.kept);
+            self.enter(candidate, range.start, keys[range].to_vec(), &second.kept);
         }
         Ok(())
     }
 
     /// Enters a hit if each part has a reachable copy in `kept`, which holds the values that one call has pinned or
-    /// leased as hits. Their pins are renewed until `kept` is dropped.
+    /// leased as hits. Their pins are renewed until `kept` is dropped. In its runs, the first part has the position `start`.
     ///
     /// Even a block without a manifest can be absent from `kept`. The leader first chooses the heads to pin, which
     /// excludes manifests, and describes the other heads later. If a writer replaces a manifest with a whole block in
     /// between, the reply has that block without a pin, and it counts as a miss.
-    fn enter(&mut self, candidate: Candidate, parts: Vec<Key>, kept: &Arc<Kept>) {
-        if parts.iter().all(|part| kept.is_reachable(part)) {
+    fn enter(&mut self, candidate: Candidate, start: usize, parts: Vec<Key>, kept: &Arc<Kept>) {
+        if (start..).zip(&parts).all(|(position, part)| kept.is_reachable_at(position, part)) {
             self.hits[candidate.position] = Some(Hit::new(candidate.manifest, parts, kept));
         }
     }

@@ -1,37 +1,25 @@
 //! Writes the blocks that the cluster does not have yet, and frees the parts that no manifest names.
 //!
-//! For each store job of the block client, this file inspects the head keys, writes the missing parts, and then the
-//! heads.
+//! A store job inspects its head keys (`inspect.rs`), writes the missing parts, and then the heads. If a lookup has just
+//! missed its blocks, a small job of whole blocks writes first, and inspects only the heads that turn out to exist.
 
 use super::{
-    BlockError, BlockKey, Outcome,
-    clear::accepts,
+    BlockError, BlockKey, Group, Outcome,
     guard::{Guard, Route, Transferred, slices},
-    heads::{self, Head},
-    index::{Access, Index},
-    layout::{Group, Values},
-    pieces::{PIECE_BLOCKS, piece_length},
+    index::Index,
+    inspect::{Need, inspect},
+    layout::{Values, whole_bytes_max},
+    pieces::PIECE_BLOCKS,
     uses::{Known, Uses},
 };
-use crate::{GetError, Key, Namespace, PutError, PutItem, PutMode, Version, read::resolve::cache::Resolved};
+use crate::{Key, Namespace, PutError, PutMode, write::Put};
 use bytes::Bytes;
 use quarry_wire::manifest::Manifest;
 use std::{collections::VecDeque, sync::Arc};
 use tokio::time::Instant;
 
-/// A job of up to this size opens its slabs while it checks its heads. They stay unused if its blocks exist.
+/// A job of up to this size starts before it knows that its blocks are missing. That wastes its slots if they exist.
 const EAGER_BYTES_MAX: usize = 8 << 20;
-
-/// Whether a block needs to be written.
-enum Need {
-    Complete(Option<Manifest>),
-    /// The head is absent, or its block is unusable. Of several writers, `mode` lets one succeed.
-    Vacant {
-        mode: PutMode,
-        /// The manifest of the unusable block.
-        old: Option<Manifest>,
-    },
-}
 
 /// The result of writing one value.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -44,17 +32,25 @@ enum Written {
     Maybe,
 }
 
-/// A block to write.
-struct Plan {
-    /// Its index in the job.
-    index: usize,
-    /// The value of its head key.
-    head: PutItem,
-    version: Version,
-    manifest: Option<Manifest>,
-    parts: usize,
+/// A block that may need to be written.
+struct Block {
+    /// Its position in the job.
+    position: usize,
+    values: Values,
     /// The manifest of the block that it replaces.
     old: Option<Manifest>,
+}
+
+/// The progress of one store job.
+struct Job<'a> {
+    guard: &'a Guard,
+    index: &'a Index,
+    group: Option<Group>,
+    outcome: Outcome,
+    /// By position, the blocks that are known to exist.
+    known: Vec<Option<Known>>,
+    /// The manifests whose parts no head names.
+    unused: Vec<Manifest>,
 }
 
 /// Stores `blocks`: first their parts, then the heads of the complete ones.
@@ -65,62 +61,138 @@ pub(super) async fn store(
     blocks: Vec<(BlockKey, Vec<Bytes>)>,
     group: Option<Group>,
 ) -> Outcome {
-    let namespace = &index.namespace;
     let mut outcome = Outcome::misses(blocks.len());
     let Some(_turn) = outcome.check(guard.congestion.turn().await) else { return outcome };
     let keys: Vec<Key> = blocks.iter().map(|(key, _)| key.0.clone()).collect();
-    let blocks: Vec<Option<Values>> = blocks
-        .into_iter()
-        .map(|(key, buffers)| outcome.check(Values::new(key, namespace.next_version(), &buffers, group)))
-        .collect();
-    let values = || blocks.iter().flatten().flat_map(|block| block.parts.iter().chain([&block.head]));
-    if guard.check(Route::Store).is_ok() && values().map(|it| it.bytes.len()).sum::<usize>() <= EAGER_BYTES_MAX {
-        namespace.prepare_puts(values());
-    }
-    let counts = Vec::from_iter(blocks.iter().map(|block| 1 + block.as_ref().map_or(0, |it| it.parts.len())));
-    let needs = inspect(guard, index, &keys, &counts, group).await;
-    let Some(needs) = outcome.check(needs) else { return outcome };
+    let mut job = Job { guard, index, group, outcome, known: vec![None; keys.len()], unused: Vec::new() };
+    let blocks = job.lay_out(blocks);
 
-    let mut plans = Vec::new();
-    let mut parts = Vec::new();
-    // For each block, `Some` once it is known to exist. The inner option is its manifest, if it has one.
-    let mut existing = vec![None; keys.len()];
-    for (index, (block, need)) in blocks.into_iter().zip(needs).enumerate() {
-        match (block, need) {
-            (None, _) => {}
-            (Some(_), Need::Complete(manifest)) => {
-                outcome.ok[index] = true;
-                existing[index] = Some(manifest);
-            }
-            (Some(Values { head, version, manifest, parts: own }), Need::Vacant { mode, old }) => {
-                plans.push(Plan { index, head: PutItem { mode, ..head }, version, manifest, parts: own.len(), old });
-                parts.extend(own.into_iter().map(|part| (part, namespace.next_version())));
+    let bytes: usize = blocks.iter().flat_map(|block| block.values.lengths()).map(|(_, bytes)| bytes).sum();
+    let is_eager = bytes <= EAGER_BYTES_MAX && guard.check(Route::Store).is_ok();
+    // A miss says little about a manifest, which usually outlives its parts.
+    let are_whole = blocks.iter().all(|block| block.values.manifest.is_none());
+    let missing = if is_eager && are_whole && uses.has_just_missed(&keys) {
+        Ok(job.create(blocks).await)
+    } else {
+        if is_eager {
+            index.namespace.prepare_puts(blocks.iter().flat_map(|block| block.values.lengths()));
+        }
+        job.select_missing(blocks).await
+    };
+    let Some(missing) = job.outcome.check(missing) else { return job.outcome };
+    let complete = job.write_parts(missing).await;
+    job.write_heads(complete).await;
+
+    uses.stored(&keys, job.known.into_iter().flatten().collect());
+    delete_parts(guard, &index.namespace, job.unused).await;
+    job.outcome
+}
+
+impl Job<'_> {
+    /// Turns the valid blocks into values.
+    fn lay_out(&mut self, blocks: Vec<(BlockKey, Vec<Bytes>)>) -> Vec<Block> {
+        let namespace = &self.index.namespace;
+        let region_bytes = namespace.shared().session.control.view().read().region_bytes_min();
+        let limit = whole_bytes_max(region_bytes.unwrap_or(0), self.guard.congestion.slice_kib());
+        let mut valid = Vec::with_capacity(blocks.len());
+        for (position, (key, buffers)) in blocks.into_iter().enumerate() {
+            let values = Values::new(key, namespace.next_version(), buffers, self.group, limit);
+            valid.extend(self.outcome.check(values).map(|values| Block { position, values, old: None }));
+        }
+        valid
+    }
+
+    /// Writes whole blocks without inspecting them first. Returns those whose key turns out to hold an unusable block.
+    async fn create(&mut self, blocks: Vec<Block>) -> Vec<Block> {
+        let preceded = self.write_heads(blocks).await;
+        // These blocks have just missed, so a taken key does not show that they can be loaded.
+        for block in &preceded {
+            self.outcome.ok[block.position] = false;
+        }
+        let missing = self.select_missing(preceded).await;
+
+        let mut unusable = Vec::new();
+        for mut block in self.outcome.check(missing).unwrap_or_default() {
+            if block.values.head.mode == PutMode::Create {
+                // A head that exists but was not found is on a disk tier, and would refuse a second write too.
+                self.outcome.ok[block.position] = true;
+            } else {
+                block.values.head.version = self.index.namespace.next_version();
+                unusable.push(block);
             }
         }
+        unusable
     }
-    namespace.prepare_puts(plans.iter().filter(|plan| plan.manifest.is_some()).map(|plan| &plan.head));
-    let mut results = write(guard, namespace, parts, &mut outcome).await.into_iter();
-    // `count` consumes all results of a plan, whereas `all` would stop early and misalign the next plan.
-    let (complete, incomplete): (Vec<Plan>, Vec<Plan>) = plans
-        .into_iter()
-        .partition(|plan| results.by_ref().take(plan.parts).filter(|it| *it != Written::Yes).count() == 0);
-    let mut unused: Vec<Manifest> = incomplete.into_iter().filter_map(|plan| plan.manifest).collect();
-    let heads = complete.iter().map(|plan| (plan.head.clone(), plan.version)).collect();
-    let results = write(guard, namespace, heads, &mut outcome).await;
-    for (plan, written) in complete.into_iter().zip(results) {
-        outcome.ok[plan.index] = matches!(written, Written::Yes | Written::Preceded);
-        existing[plan.index] = if written == Written::Yes { Some(plan.manifest) } else { None };
-        // The parts of the losing manifest are deleted. After an indeterminate put, either one may be current.
-        unused.extend(match written {
-            Written::Yes => plan.old,
-            Written::No | Written::Preceded => plan.manifest,
-            Written::Maybe => None,
-        });
+
+    /// Returns the blocks that need to be written, each with the condition for its head. The others count as stored.
+    async fn select_missing(&mut self, blocks: Vec<Block>) -> Result<Vec<Block>, BlockError> {
+        let keys = Vec::from_iter(blocks.iter().map(|block| block.values.head.key.clone()));
+        let counts = Vec::from_iter(blocks.iter().map(|block| 1 + block.values.parts.len()));
+        let needs = inspect(self.guard, self.index, &keys, &counts, self.group).await?;
+        let mut missing = Vec::new();
+        for (mut block, need) in blocks.into_iter().zip(needs) {
+            match need {
+                Need::Complete(manifest) => {
+                    self.outcome.ok[block.position] = true;
+                    self.known[block.position] = Some(Known { head: block.values.head.key, manifest });
+                }
+                Need::Vacant { mode, old } => {
+                    block.values.head.mode = mode;
+                    missing.push(Block { old, ..block });
+                }
+            }
+        }
+        Ok(missing)
     }
-    let stored = keys.iter().zip(existing).filter_map(|(head, it)| Some(Known { head: head.clone(), manifest: it? }));
-    uses.stored(&keys, stored.collect());
-    delete_parts(guard, namespace, unused).await;
-    outcome
+
+    /// Returns the blocks that have all their parts afterwards.
+    async fn write_parts(&mut self, blocks: Vec<Block>) -> Vec<Block> {
+        let namespace = &self.index.namespace;
+        let mut parts = Vec::new();
+        let mut manifests = Vec::new();
+        for Block { values, .. } in blocks.iter().filter(|block| block.values.manifest.is_some()) {
+            parts.extend(values.parts.iter().map(|part| Put::new(part.clone(), namespace.next_version())));
+            manifests.push((&values.head.key, values.head.payload.len()));
+        }
+        namespace.prepare_puts(manifests.into_iter());
+        let mut results = write(self.guard, namespace, parts, &mut self.outcome).await.into_iter();
+
+        let mut complete = Vec::with_capacity(blocks.len());
+        for block in blocks {
+            // `count` consumes all results of a block, whereas `all` would stop early and misalign the next one.
+            if results.by_ref().take(block.values.parts.len()).filter(|it| *it != Written::Yes).count() == 0 {
+                complete.push(block);
+            } else {
+                self.unused.extend(block.values.manifest);
+            }
+        }
+        complete
+    }
+
+    /// Returns the blocks whose key another writer has taken. They count as stored.
+    async fn write_heads(&mut self, blocks: Vec<Block>) -> Vec<Block> {
+        let heads = blocks.iter().map(|block| block.values.head.clone()).collect();
+        let results = write(self.guard, &self.index.namespace, heads, &mut self.outcome).await;
+        let mut preceded = Vec::new();
+        for (block, written) in blocks.into_iter().zip(results) {
+            let manifest = block.values.manifest;
+            self.outcome.ok[block.position] = matches!(written, Written::Yes | Written::Preceded);
+            match written {
+                Written::Yes => {
+                    self.unused.extend(block.old);
+                    self.known[block.position] = Some(Known { head: block.values.head.key, manifest });
+                }
+                Written::No => self.unused.extend(manifest),
+                Written::Preceded => {
+                    self.unused.extend(manifest);
+                    preceded.push(block);
+                }
+                // Either manifest may be current, so both keep their parts.
+                Written::Maybe => {}
+            }
+        }
+        preceded
+    }
 }
 
 /// Stops at the first failure. Eviction removes the parts that remain.
@@ -135,84 +207,8 @@ async fn delete_parts(guard: &Guard, namespace: &Namespace, unused: Vec<Manifest
     }
 }
 
-/// Inspects the blocks of `keys` piece by piece. `counts` has the number of values of each.
-async fn inspect(
-    guard: &Guard,
-    index: &Index,
-    keys: &[Key],
-    counts: &[usize],
-    group: Option<Group>,
-) -> Result<Vec<Need>, BlockError> {
-    let mut needs = Vec::with_capacity(keys.len());
-    let mut later: usize = counts.iter().sum();
-    while needs.len() < keys.len() {
-        let first = needs.len();
-        let end = first + piece_length(counts[first..].iter().copied());
-        let values: usize = counts[first..end].iter().sum();
-        later -= values;
-
-        let step = Box::pin(inspect_piece(guard, index, &keys[first..end], later, group));
-        needs.extend(guard.run(Route::Store, &guard.inspections, values, step).await??);
-    }
-    Ok(needs)
-}
-
-/// Finds the blocks that need to be written, and counts the others as used. A block is unusable if it has lost a part or
-/// needs a silent node, or if its group was cleared.
-async fn inspect_piece(
-    guard: &Guard,
-    index: &Index,
-    keys: &[Key],
-    later: usize,
-    group: Option<Group>,
-) -> Result<Vec<Need>, BlockError> {
-    let values = index.find(keys, later, Access::Inspect).await.map_err(|error| guard.report(keys, error))?.values;
-    let heads = heads::read(&index.namespace, keys, values, |it| guard.is_reachable(it)).await;
-    let mut needs = Vec::with_capacity(keys.len());
-    let mut found = Vec::new();
-    let mut manifests = Vec::new();
-    for (key, head) in keys.iter().zip(heads) {
-        let need = match head {
-            Head::Absent => Need::Vacant { mode: PutMode::Create, old: None },
-            Head::Block(version, manifest) => {
-                found.push((needs.len(), version));
-                manifests.push(manifest);
-                Need::Complete(manifest)
-            }
-            Head::Unusable(version) => vacant(version, None),
-            // The shard may drop the damaged value at any time, so its version is no condition.
-            Head::Failed(_, GetError::Corrupt { .. }) => Need::Vacant { mode: PutMode::Replace, old: None },
-            Head::Failed(Some(location), _) if !guard.is_reachable(&location) => vacant(location.version, None),
-            Head::Failed(_, error) => return Err(guard.report_manifest(key, error)),
-        };
-        needs.push(need);
-    }
-    let accepted = accepts(&index.namespace, group, &manifests).await.map_err(|error| guard.report(keys, error))?;
-    let parts: Vec<Key> = manifests.iter().copied().flatten().flat_map(Manifest::part_keys).collect();
-    let parts = index.find(&parts, later, Access::Inspect).await.map_err(|error| guard.report(keys, error))?.values;
-    let mut parts = parts.iter();
-    let is_missing = |part: &&Resolved| !matches!(part, Ok(Some(it)) if guard.is_reachable(it));
-    for (((at, version), manifest), is_accepted) in found.into_iter().zip(manifests).zip(accepted) {
-        let missing = parts.by_ref().take(manifest.map_or(0, Manifest::parts)).filter(is_missing).count();
-        if !is_accepted || missing > 0 {
-            needs[at] = vacant(version, manifest);
-        }
-    }
-    Ok(needs)
-}
-
-/// An unusable block, which only a writer that has seen `version` replaces.
-const fn vacant(version: Version, old: Option<Manifest>) -> Need {
-    Need::Vacant { mode: PutMode::Compare(Some(version)), old }
-}
-
 /// Writes `values`. Stops at the first failed slice, so that a job does not lose a budget for each.
-async fn write(
-    guard: &Guard,
-    namespace: &Namespace,
-    values: Vec<(PutItem, Version)>,
-    outcome: &mut Outcome,
-) -> Vec<Written> {
+async fn write(guard: &Guard, namespace: &Namespace, values: Vec<Put>, outcome: &mut Outcome) -> Vec<Written> {
     let count = values.len();
     let mut written = Vec::new();
     let mut rest = VecDeque::from(values);
@@ -228,10 +224,10 @@ async fn write(
 }
 
 /// The number of leading values that have at most `bytes` together, but at least one.
-fn leading_within(values: &VecDeque<(PutItem, Version)>, bytes: usize) -> usize {
+fn leading_within(values: &VecDeque<Put>, bytes: usize) -> usize {
     let mut total = 0;
-    let fitting = values.iter().take_while(|(item, _)| {
-        total += item.bytes.len();
+    let fitting = values.iter().take_while(|put| {
+        total += put.payload.len();
         total <= bytes
     });
     fitting.count().max(1)
@@ -241,12 +237,12 @@ fn leading_within(values: &VecDeque<(PutItem, Version)>, bytes: usize) -> usize 
 async fn write_slices(
     guard: &Guard,
     namespace: &Namespace,
-    values: Vec<(PutItem, Version)>,
+    values: Vec<Put>,
     written: &mut Vec<Written>,
     outcome: &mut Outcome,
 ) -> bool {
     let put = |slice| write_slice(guard, namespace, slice);
-    let slices = slices(values, |(item, _)| item.bytes.len());
+    let slices = slices(values, |put| put.payload.len());
     let mut lengths = Vec::from_iter(slices.iter().map(|slice| slice.parts.len())).into_iter();
     let mut has_succeeded = true;
     let record = |result: Result<(Vec<Written>, Option<BlockError>), BlockError>| {
@@ -267,11 +263,11 @@ async fn write_slices(
 async fn write_slice(
     guard: &Guard,
     namespace: &Namespace,
-    values: Vec<(PutItem, Version)>,
+    values: Vec<Put>,
 ) -> Transferred<(Vec<Written>, Option<BlockError>)> {
     let began = Instant::now();
     let failed_before = guard.failed_transfers();
-    let kib = values.iter().map(|(item, _)| item.bytes.len()).sum::<usize>() >> 10;
+    let kib = values.iter().map(|put| put.payload.len()).sum::<usize>() >> 10;
     let results = namespace.put_versions(values).await;
     let partly = results.iter().any(Result::is_ok);
 

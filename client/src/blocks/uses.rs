@@ -2,6 +2,8 @@
 //!
 //! A block is useless without those before it, but the tail of a prompt is stored after its head was read. So the client
 //! remembers each lookup that ended in a miss. When the missing blocks are stored, it touches the whole prompt in order.
+//!
+//! The same record tells a store that its blocks have just missed, so that it need not look for them again.
 
 use super::{
     BlockError,
@@ -15,7 +17,10 @@ use crate::Key;
 use parking_lot::Mutex;
 use quarry_wire::manifest::Manifest;
 use std::{collections::HashMap, iter, mem, sync::Arc, time::Duration};
-use tokio::{sync::Semaphore, time::sleep};
+use tokio::{
+    sync::Semaphore,
+    time::{Instant, sleep},
+};
 
 /// The client remembers prompts of between one and two times this many blocks.
 const REMEMBERED_BLOCKS: usize = 1 << 15;
@@ -25,6 +30,8 @@ const GROWTH_DIVISOR: usize = 8;
 const TOUCHES_MAX: usize = 256;
 /// A touch is in no hurry, and the engine's next job often is.
 const TOUCH_DELAY: Duration = Duration::from_millis(20);
+/// For this long after a miss, it is unlikely that another engine has stored the block.
+const RECENT_MISS: Duration = Duration::from_secs(2);
 
 /// A block that exists.
 #[derive(Clone)]
@@ -40,6 +47,8 @@ struct Prompt {
     missing: Vec<Key>,
     /// The length of `known` at the last touch.
     touched: usize,
+    /// The time of the lookup, if it has searched all of `missing` and found none.
+    missed_at: Option<Instant>,
 }
 
 /// Recent prompts by their first missing block. When `new` is full it replaces `old`, which bounds the memory.
@@ -59,6 +68,12 @@ impl Prompts {
         }
         self.new_blocks += prompt.known.len() + prompt.missing.len();
         self.new.insert(next, prompt);
+    }
+
+    fn has_just_missed(&self, heads: &[Key], now: Instant) -> bool {
+        let Some(first) = heads.first() else { return false };
+        let Some(prompt) = self.new.get(first).or_else(|| self.old.get(first)) else { return false };
+        prompt.missed_at.is_some_and(|at| now < at + RECENT_MISS) && prompt.missing.starts_with(heads)
     }
 
     /// Records that a job for `heads` has `stored` some of them. Returns the blocks to touch.
@@ -95,8 +110,14 @@ impl Uses {
     }
 
     /// Records a lookup of `heads`, whose leading hits are `known`.
-    pub(super) fn looked_up(&self, heads: &[Key], known: Vec<Known>) {
-        self.prompts.lock().insert(Prompt { missing: heads[known.len()..].to_vec(), known, touched: 0 });
+    pub(super) fn looked_up(&self, heads: &[Key], known: Vec<Known>, is_rest_absent: bool) {
+        let missed_at = if is_rest_absent { Some(Instant::now()) } else { None };
+        self.prompts.lock().insert(Prompt { missing: heads[known.len()..].to_vec(), known, touched: 0, missed_at });
+    }
+
+    /// Whether `heads` are the next blocks of a prompt that a recent lookup has missed.
+    pub(super) fn has_just_missed(&self, heads: &[Key]) -> bool {
+        self.prompts.lock().has_just_missed(heads, Instant::now())
     }
 
     /// Records a store of `heads`, of which the `stored` ones exist now.
@@ -178,7 +199,7 @@ mod tests {
     #[test]
     fn storing_a_tail_touches_its_head_too_and_the_work_stays_linear() {
         let mut prompts = Prompts::default();
-        prompts.insert(Prompt { known: known(0..10), missing: heads(10..1_000), touched: 0 });
+        prompts.insert(Prompt { known: known(0..10), missing: heads(10..1_000), touched: 0, missed_at: None });
         let store = |at: usize| prompts.extend(&heads(at..at + 1), known(at..at + 1));
         let touches: Vec<Vec<Known>> = (10..1_000).map(store).collect();
         let touched = |index: usize| Vec::from_iter(touches[index].iter().map(|block| block.head.clone()));
@@ -188,10 +209,26 @@ mod tests {
     }
 
     #[test]
+    fn a_miss_counts_for_two_seconds_and_for_one_store_of_each_block() {
+        let (mut prompts, now) = (Prompts::default(), Instant::now());
+        prompts.insert(Prompt { known: known(0..2), missing: heads(2..6), touched: 0, missed_at: Some(now) });
+        let missed = [2..4, 2..6, 1..4, 2..7].map(|it| prompts.has_just_missed(&heads(it), now));
+        assert_eq!(missed, [true, true, false, false]);
+        prompts.extend(&heads(2..4), known(2..4));
+        assert_eq!([2..4, 4..6].map(|it| prompts.has_just_missed(&heads(it), now)), [false, true]);
+        assert!(!prompts.has_just_missed(&heads(4..6), now + RECENT_MISS));
+    }
+
+    #[test]
     fn prompts_that_are_never_stored_are_forgotten() {
         let mut prompts = Prompts::default();
         for first in (0..4 * REMEMBERED_BLOCKS).step_by(1_024) {
-            prompts.insert(Prompt { known: Vec::new(), missing: heads(first..first + 1_024), touched: 0 });
+            prompts.insert(Prompt {
+                known: Vec::new(),
+                missing: heads(first..first + 1_024),
+                touched: 0,
+                missed_at: None,
+            });
         }
         assert!(prompts.new.len() + prompts.old.len() <= 2 * (REMEMBERED_BLOCKS / 1_024 + 1));
     }

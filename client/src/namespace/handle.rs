@@ -14,7 +14,7 @@ use crate::{
     session::{calls, view::NamespaceInfo},
     shared::Shared,
     types::{Got, Page, PutItem, PutMode, Stat, Status, Value},
-    write::put_options::PutOptions,
+    write::{Put, put_options::PutOptions},
 };
 use bytes::Bytes;
 use quarry_wire::{key::Key, version::Version};
@@ -53,8 +53,8 @@ impl Namespace {
         &self.shared
     }
 
-    /// Starts to open the slabs that a put of `items` would wait for.
-    pub(crate) fn prepare_puts<'a>(&self, items: impl Iterator<Item = &'a PutItem>) {
+    /// Starts to open the slabs that puts of these keys and lengths would wait for.
+    pub(crate) fn prepare_puts<'a>(&self, items: impl Iterator<Item = (&'a Key, usize)>) {
         if let Ok(terms) = self.put_options.check(self.info.class) {
             self.shared.writer.prepare(self.info.id, terms, items);
         }
@@ -104,7 +104,7 @@ impl Namespace {
 
     /// Writes many values. Returns one result per item, in order. Items fail independently.
     pub async fn put_many(&self, items: Vec<PutItem>) -> Vec<Result<Version, PutError>> {
-        self.put_versions(items.into_iter().map(|item| (item, self.next_version())).collect()).await
+        self.put_versions(items.into_iter().map(|item| Put::new(item, self.next_version())).collect()).await
     }
 
     /// A version that this client has not used yet.
@@ -113,10 +113,10 @@ impl Namespace {
     }
 
     /// Like [`Self::put_many`], with the version that each value gets unless its key has a later one.
-    pub(crate) async fn put_versions(&self, items: Vec<(PutItem, Version)>) -> Vec<Result<Version, PutError>> {
+    pub(crate) async fn put_versions(&self, items: Vec<Put>) -> Vec<Result<Version, PutError>> {
         let session = &self.shared.session;
         let began = Instant::now();
-        let lengths: Vec<usize> = items.iter().map(|(item, _)| item.bytes.len()).collect();
+        let lengths: Vec<usize> = items.iter().map(|item| item.payload.len()).collect();
         calls::call(session, "put", async {
             let results = match self.put_options.check(self.info.class) {
                 Ok(terms) => self.shared.writer.put_many(self.info.id, terms, items).await,

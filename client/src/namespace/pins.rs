@@ -14,8 +14,10 @@ use crate::{
     read,
     read::resolve::{
         cache::{Resolved, ValueLocation},
+        runs::LeasedRuns,
         signatures::Checks,
     },
+    read::scatter::Scatter,
     session::{
         Session, calls,
         paths::{Direction, Traffic},
@@ -29,7 +31,7 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use quarry_proto::{refusal::Refusal, rpc, v1};
 use quarry_wire::{
-    ids::{NamespaceId, ShardId},
+    ids::{NamespaceId, NodeId, ShardId},
     key::Key,
     limits::{KEYS_PER_PIN_MAX, PIN_KEY_BYTES_MAX, PIN_MAX},
     units::millis,
@@ -53,6 +55,8 @@ pub struct Pin {
     namespace: NamespaceId,
     parts: Vec<ShardPin>,
     positions: HashMap<Key, KeyPosition>,
+    /// The values that a lookup has leased in runs. They belong to no part.
+    pub(crate) runs: LeasedRuns,
 }
 
 /// Where a pin has the value of one key.
@@ -116,8 +120,8 @@ fn duration_ms(duration: Duration) -> Result<u32, PinError> {
     Ok(u32::try_from(ms).expect("PIN_MAX in milliseconds fits in a u32"))
 }
 
-/// The local expiry time of a pin requested at `sent`.
-fn end(sent: Duration, ms: u32) -> Duration {
+/// The local expiry time of a pin or lease requested at `sent`. It is early, to allow for clock drift.
+pub(crate) fn end(sent: Duration, ms: u32) -> Duration {
     let duration = Duration::from_millis(ms.into());
     sent + duration - duration / 100
 }
@@ -226,7 +230,13 @@ async fn call(
 impl Pin {
     /// A pin whose creator renews and releases its `parts`. They are unverified.
     pub(crate) fn described(shared: &Arc<Shared>, namespace: NamespaceId, parts: Vec<Described>) -> Self {
-        let mut pin = Self { shared: Arc::clone(shared), namespace, parts: Vec::new(), positions: HashMap::new() };
+        let mut pin = Self {
+            shared: Arc::clone(shared),
+            namespace,
+            parts: Vec::new(),
+            positions: HashMap::new(),
+            runs: LeasedRuns::default(),
+        };
         for Described { shard, sent, ms, keys, reply } in parts {
             let end = Mutex::new(end(sent, ms.min(reply.lease_ms)));
             pin.push(ShardPin { shard, pin: None, sent, end, keys, reply, verified: Mutex::new(None) });
@@ -262,14 +272,13 @@ impl Pin {
     /// The size in bytes of the pinned value of `key`.
     #[must_use]
     pub fn payload_bytes(&self, key: &Key) -> Option<u64> {
-        self.location(key).map(|found| found.payload_bytes)
+        self.runs.payload_bytes(key).or_else(|| Some(self.location(key)?.payload_bytes))
     }
 
     /// Whether the pinned value of `key` has a copy on a node that is not [silent](crate::Client::skip_silent_nodes).
     #[must_use]
     pub fn is_reachable(&self, key: &Key) -> bool {
-        let is_skipped = |node| self.session().control.paths.skips(node, Traffic::Transfer(Direction::Read));
-        self.location(key).is_some_and(|found| found.copies.iter().any(|copy| !is_skipped(copy.region.node)))
+        self.location(key).is_some_and(|found| found.copies.iter().any(|copy| self.reads_from(copy.region.node)))
     }
 
     /// The time until the first part of the pin expires.
@@ -319,6 +328,15 @@ impl Pin {
 
     /// Like [`get_into`](Self::get_into) for many values. Returns one result per item, in order.
     pub async fn get_into_many(&self, items: Vec<(Key, Buffer)>) -> Vec<(Buffer, Result<Option<Got>, GetError>)> {
+        let items = items.into_iter().map(|(key, buffer)| (key, buffer.into())).collect();
+        self.get_scattered(items).await.into_iter().map(|(buffers, got)| (buffers.into_single(), got)).collect()
+    }
+
+    /// Like [`Self::get_into_many`], but a value of a cache namespace may fill several buffers.
+    pub(crate) async fn get_scattered(
+        &self,
+        items: Vec<(Key, Scatter)>,
+    ) -> Vec<(Scatter, Result<Option<Got>, GetError>)> {
         let session = self.session();
         let began = Instant::now();
         calls::call(session, "get_pinned", async {
@@ -363,22 +381,31 @@ impl Pin {
         &self.shared.session
     }
 
-    /// When the first part expires, on the boot clock. `None` without any part.
+    /// When the first part or run expires, on the boot clock. `None` without any.
     pub(crate) fn end(&self) -> Option<Duration> {
-        self.parts.iter().map(|part| *part.end.lock()).min()
+        self.parts.iter().map(|part| *part.end.lock()).chain(self.runs.end()).min()
     }
 
-    /// Whether a shard has answered for `key`, even if it has no value.
+    /// Like [`Self::is_reachable`], but finds a value in the runs by its `position`.
+    pub(crate) fn is_reachable_at(&self, position: usize, key: &Key) -> bool {
+        self.runs.has_holder(position, |node| self.reads_from(node)) || (self.describes(key) && self.is_reachable(key))
+    }
+
+    fn reads_from(&self, node: NodeId) -> bool {
+        !self.session().control.paths.skips(node, Traffic::Transfer(Direction::Read))
+    }
+
+    /// Whether a part has the answer for `key`, even if it has no value.
     pub(crate) fn describes(&self, key: &Key) -> bool {
         self.positions.contains_key(key)
     }
 
     /// The pinned location of `key`.
     pub(crate) fn location(&self, key: &Key) -> Option<Arc<ValueLocation>> {
-        self.resolved(key).ok()?
+        self.resolved(key).ok()?.or_else(|| self.runs.location(key))
     }
 
-    /// Like [`Self::location`], but says why a descriptor is invalid.
+    /// Like [`Self::location`], but says why a descriptor is invalid, and ignores the runs.
     pub(crate) fn resolved(&self, key: &Key) -> Resolved {
         let Some(&KeyPosition { part, index }) = self.positions.get(key) else { return Ok(None) };
         self.parts[part].verified.lock().as_ref().map_or(Ok(None), |verified| verified.values[index].clone())
@@ -393,8 +420,11 @@ impl Pin {
             }
             Err(error) => vec![Err(error); self.parts.len()],
         };
+        let view = session.control.view().read();
         let find = |key: &Key| {
-            let Some(KeyPosition { part, index }) = self.positions.get(key) else { return Ok(None) };
+            let Some(KeyPosition { part, index }) = self.positions.get(key) else {
+                return self.runs.readable(&view, key);
+            };
             let values = verified[*part].clone()?;
             let lease_end = *self.parts[*part].end.lock();
             let renewed = |found: Arc<ValueLocation>| Arc::new(ValueLocation { lease_end, ..(*found).clone() });

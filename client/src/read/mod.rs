@@ -17,6 +17,7 @@ mod pending;
 pub(crate) mod probe;
 mod reader;
 pub(crate) mod resolve;
+pub(crate) mod scatter;
 pub(crate) mod staged;
 mod steps;
 pub(crate) mod streamed;

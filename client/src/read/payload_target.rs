@@ -3,7 +3,7 @@
 //! `fetch/execution.rs` reads a large payload straight into the caller's buffer, or into pooled memory that becomes the
 //! value.
 
-use crate::endpoints::buffers::Buffer;
+use crate::{checksum::Sum, endpoints::buffers::Buffer, read::scatter::Scatter};
 use bytes::Bytes;
 use quarry_fabric::Span;
 use std::sync::Arc;
@@ -11,32 +11,34 @@ use std::sync::Arc;
 /// Memory for one payload. Its get owns it and shares it only with an in-flight operation.
 #[derive(Debug)]
 pub(crate) enum PayloadTarget {
-    /// The caller's buffer.
-    Buffer(Buffer),
+    /// The caller's buffers.
+    Buffers(Scatter),
     /// Memory from the client's value pool, which becomes the returned value.
     Pooled(Arc<Span>),
 }
 
 impl PayloadTarget {
-    /// The span for fabric operations. Access is exclusive again once they complete.
-    pub(crate) fn span(&self) -> &Arc<Span> {
+    /// The spans for fabric operations, in order. Access is exclusive again once they complete.
+    pub(crate) fn spans(&self) -> impl Iterator<Item = &Arc<Span>> {
+        let (buffers, pooled) = match self {
+            Self::Buffers(buffers) => (Some(buffers), None),
+            Self::Pooled(span) => (None, Some(span)),
+        };
+        buffers.into_iter().flat_map(Scatter::buffers).map(Buffer::span).chain(pooled)
+    }
+
+    /// The checksum of the first `bytes`.
+    pub(crate) fn sum(&mut self, bytes: usize) -> Sum {
         match self {
-            Self::Buffer(buffer) => buffer.span(),
-            Self::Pooled(span) => span,
+            Self::Buffers(buffers) => buffers.sum(bytes),
+            Self::Pooled(span) => Sum::of(&Arc::get_mut(span).expect(EXCLUSIVE).bytes()[..bytes]),
         }
     }
 
-    pub(crate) fn bytes(&mut self) -> &mut [u8] {
+    /// Returns either the caller's buffers or the pooled payload.
+    pub(crate) fn into_parts(self) -> (Option<Scatter>, Bytes) {
         match self {
-            Self::Buffer(buffer) => buffer.bytes(),
-            Self::Pooled(span) => Arc::get_mut(span).expect(EXCLUSIVE).bytes(),
-        }
-    }
-
-    /// Returns either the caller's buffer or the pooled payload.
-    pub(crate) fn into_parts(self) -> (Option<Buffer>, Bytes) {
-        match self {
-            Self::Buffer(buffer) => (Some(buffer), Bytes::new()),
+            Self::Buffers(buffers) => (Some(buffers), Bytes::new()),
             Self::Pooled(span) => (None, Arc::into_inner(span).expect(EXCLUSIVE).into_bytes()),
         }
     }

@@ -4,11 +4,11 @@
 //! result.
 
 use crate::{
-    endpoints::buffers::Buffer,
     error::{CallError, GetError},
     read::{
         check::CopyError,
         resolve::cache::{Resolved, ValueLocation},
+        scatter::Scatter,
     },
 };
 use bytes::Bytes;
@@ -22,8 +22,8 @@ pub(crate) const RESOLVES_MAX: u32 = 2;
 #[derive(Debug)]
 pub(crate) struct PendingGet {
     pub(crate) key: Key,
-    /// The caller's buffer for the payload, if any.
-    pub(crate) into: Option<Buffer>,
+    /// The caller's buffers for the payload, if any.
+    pub(crate) into: Option<Scatter>,
     pub(crate) state: State,
     /// The error of the last copy tried.
     pub(crate) last: Option<CopyError>,
@@ -60,7 +60,7 @@ pub(crate) struct VerifiedValue {
 }
 
 impl PendingGet {
-    pub(crate) const fn new(key: Key, into: Option<Buffer>) -> Self {
+    pub(crate) const fn new(key: Key, into: Option<Scatter>) -> Self {
         Self {
             key,
             into,
@@ -73,7 +73,7 @@ impl PendingGet {
     }
 
     /// A get for a pinned key. A missing key or an error completes it immediately.
-    pub(crate) fn resolved(key: Key, into: Option<Buffer>, found: Resolved) -> Self {
+    pub(crate) fn resolved(key: Key, into: Option<Scatter>, found: Resolved) -> Self {
         let pinned = found.as_ref().ok().and_then(Option::as_ref).map(|found| found.version);
         let state = match found {
             Ok(Some(found)) => State::Found { found, tried: 0 },
@@ -117,13 +117,12 @@ impl PendingGet {
             State::Done(Ok(Some(VerifiedValue { version: found.version, len, crc: found.payload_crc, bytes })));
     }
 
-    /// Gives back the caller's buffer after a direct read, and moves into it a value that a hedge has read meanwhile.
-    pub(crate) fn return_buffer(&mut self, mut buffer: Buffer) {
+    /// Gives back the caller's buffers after a direct read, and fills in a value that a hedge has read meanwhile.
+    pub(crate) fn return_buffers(&mut self, mut buffers: Scatter) {
         if let State::Done(Ok(Some(value))) = &mut self.state {
-            let bytes = std::mem::take(&mut value.bytes);
-            buffer.bytes()[..bytes.len()].copy_from_slice(&bytes);
+            buffers.fill(&std::mem::take(&mut value.bytes));
         }
-        self.into = Some(buffer);
+        self.into = Some(buffers);
     }
 
     /// Ends the get with `error`. A get that times out while it polls for a holder reports the wait instead.
@@ -175,9 +174,9 @@ impl PendingGet {
     }
 }
 
-/// Checks that a payload of `needed` bytes fits the caller's buffer, if there is one.
-pub(crate) fn check_fit(buffer: Option<&Buffer>, needed: u64) -> Result<(), GetError> {
-    match buffer.map(|buffer| buffer.len() as u64) {
+/// Checks that a payload of `needed` bytes fits the caller's buffers, if there are any.
+pub(crate) fn check_fit(into: Option<&Scatter>, needed: u64) -> Result<(), GetError> {
+    match into.map(|buffers| buffers.len() as u64) {
         Some(found) if found < needed => Err(GetError::BufferTooSmall { needed, found }),
         _ => Ok(()),
     }

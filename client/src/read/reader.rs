@@ -19,6 +19,7 @@ use super::{
         batcher::ResolveBatcher,
         cache::{Cache, Resolved, ValueLocation},
     },
+    scatter::Scatter,
     staged::StagedReader,
     steps::{Event, Source, Step, Steps},
 };
@@ -41,8 +42,8 @@ use quarry_wire::{
 use std::{ops::Range, sync::Arc};
 use tokio::time::Instant;
 
-/// A caller's buffer, and the result of the get into it.
-type Filled = (Buffer, Result<Option<Got>, GetError>);
+/// A caller's memory, and the result of the get into it.
+type Filled<M> = (M, Result<Option<Got>, GetError>);
 
 /// How a page of an object is read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -146,11 +147,11 @@ impl Reader {
         namespace: NamespaceId,
         items: Vec<(Key, Buffer)>,
         fresh: bool,
-    ) -> Vec<Filled> {
+    ) -> Vec<Filled<Buffer>> {
         let mut gets: Vec<PendingGet> =
-            items.into_iter().map(|(key, buffer)| PendingGet::new(key, Some(buffer))).collect();
+            items.into_iter().map(|(key, buffer)| PendingGet::new(key, Some(buffer.into()))).collect();
         self.get_all(namespace, &mut gets, fresh).await;
-        gets.into_iter().map(into_filled).collect()
+        gets.into_iter().map(into_filled).map(|(buffers, got)| (buffers.into_single(), got)).collect()
     }
 
     /// Reads one page of an object, into the buffer in `into` if there is one. A range takes no buffer.
@@ -162,7 +163,7 @@ impl Reader {
         patience: &Patience,
     ) -> Result<Option<PageBytes>, GetError> {
         let PageGet { namespace, key, access, range, located, waits_for_holders } = page;
-        let mut gets = [PendingGet::new(key, into.take())];
+        let mut gets = [PendingGet::new(key, into.take().map(Scatter::from))];
         if access == Access::Leased {
             self.apply_cache(namespace, &mut gets);
         }
@@ -176,7 +177,7 @@ impl Reader {
         }
         self.run(namespace, &mut gets, Source::Durable { waits_for_holders }, access == Access::Fresh, patience).await;
         let [mut get] = gets;
-        *into = get.into.take();
+        *into = get.into.take().map(Scatter::into_single);
         let page =
             |it: VerifiedValue| PageBytes { bytes: it.bytes, offset, page_bytes: it.len as u64, page_crc: it.crc };
         Ok(get.outcome()?.map(page))
@@ -212,9 +213,9 @@ impl Reader {
     pub(crate) async fn get_pinned_into(
         &self,
         namespace: NamespaceId,
-        items: Vec<(Key, Buffer, Resolved)>,
-    ) -> Vec<Filled> {
-        let get = |(key, buffer, found)| PendingGet::resolved(key, Some(buffer), found);
+        items: Vec<(Key, Scatter, Resolved)>,
+    ) -> Vec<Filled<Scatter>> {
+        let get = |(key, buffers, found)| PendingGet::resolved(key, Some(buffers), found);
         let mut gets: Vec<PendingGet> = items.into_iter().map(get).collect();
         self.get_all_pinned(namespace, &mut gets).await;
         gets.into_iter().map(into_filled).collect()
@@ -381,10 +382,10 @@ fn into_value(get: PendingGet) -> Result<Option<Value>, GetError> {
     Ok(get.outcome()?.map(|it| Value { bytes: it.bytes, version: it.version }))
 }
 
-fn into_filled(mut get: PendingGet) -> Filled {
-    let buffer = get.into.take().expect("a get holds its buffer except during an operation");
+fn into_filled(mut get: PendingGet) -> Filled<Scatter> {
+    let buffers = get.into.take().expect("a get holds its buffers except during an operation");
     let got = |it: VerifiedValue| Got { len: it.len, version: it.version };
-    (buffer, get.outcome().map(|found| found.map(got)))
+    (buffers, get.outcome().map(|found| found.map(got)))
 }
 
 fn count_done(gets: &[PendingGet]) -> usize {

@@ -196,6 +196,11 @@ impl View {
         self.records.values().next().map(Verified::get)
     }
 
+    /// The length of the smallest region of a live node.
+    pub(crate) fn region_bytes_min(&self) -> Option<u64> {
+        self.records.values().map(|record| record.get().length).min()
+    }
+
     pub(crate) fn newest_record(&self, region: RegionId) -> Option<&RegionRecord> {
         self.records.get(&region).map(Verified::get)
     }
@@ -336,8 +341,14 @@ impl View {
     /// Decodes an attestation batch, and checks everything but its signature.
     pub(crate) fn unverified_batch(&self, bytes: &[u8]) -> Result<Signed<AttestationBatch>, VerifyError> {
         let signed = decode::<AttestationBatch>(bytes).map_err(VerifyError::Invalid)?;
-        self.cluster.keyring().check_signer(&signed)?;
+        self.check_signer(&signed)?;
         Ok(signed)
+    }
+
+    /// Checks all that makes a batch trusted, except for its signature.
+    pub(crate) fn check_signer(&self, batch: &Signed<AttestationBatch>) -> Result<(), VerifyError> {
+        self.cluster.keyring().check_signer(batch)?;
+        Ok(())
     }
 
     /// Whether this encoded batch has passed [`Self::verify_batches`] lately.

@@ -9,21 +9,23 @@
 //! caller's memory, `Placed` if the caller has filled it into a reserved frame, and `Kept` on a retry of that.
 
 use crate::{
-    checksum,
+    checksum::{self, Sum},
+    endpoints::flow::OPERATION_BYTES_MIN,
     error::PutError,
+    gather::Gather,
     stats::Counters,
     write::{
         pending::{Payload, PendingPut},
         pool_key::SlabPoolKey,
     },
 };
-use bytes::Bytes;
+use bytes::{BufMut as _, Bytes};
 use quarry_fabric::{FabricError, LocalBuffer, Pieces, Pool, Span};
 use quarry_wire::{
     frame::{FrameHeader, FrameKind, HEADER_BYTES_MAX},
     ids::NamespaceId,
 };
-use std::{ops::Range, sync::Arc};
+use std::{iter::once, ops::Range, sync::Arc};
 use tokio::time::Instant;
 
 /// Maximum size of one write, unless a single frame is larger. A part of this size is still in the CPU cache from
@@ -31,37 +33,51 @@ use tokio::time::Instant;
 const PART_BYTES: usize = 2 << 20;
 /// Below this size, copying a payload is cheaper than an operation of its own.
 pub(crate) const LENT_BYTES_MIN: usize = 256 << 10;
+// `post.rs` sends smaller frames in one operation, which cannot take several lent buffers.
+const _: () = assert!(LENT_BYTES_MIN >= OPERATION_BYTES_MIN);
 
 /// The source buffers of one write.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub(crate) struct Frames {
-    /// `None` in a slice that has only lent bytes.
-    pieces: Option<Pieces<LocalBuffer>>,
-    /// A payload in the caller's memory, which follows the pieces.
-    lent: Option<Bytes>,
+    pieces: Pieces<LocalBuffer>,
+    /// A payload in the caller's memory, which follows the pieces. It may be empty.
+    lent: Gather,
     bytes: usize,
 }
 
+/// The source buffers of one operation.
+pub(crate) struct Slice {
+    /// `None` if it has only lent bytes.
+    pub(crate) pieces: Option<Pieces<LocalBuffer>>,
+    pub(crate) lent: Option<Bytes>,
+}
+
 impl Frames {
-    pub(crate) fn pieces(&self) -> Option<&Pieces<LocalBuffer>> {
-        self.pieces.as_ref()
-    }
-    pub(crate) fn lent(&self) -> Option<&Bytes> {
-        self.lent.as_ref()
-    }
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// The buffers of `range` of these bytes.
-    pub(crate) fn slice(&self, range: Range<usize>) -> Self {
-        let head = self.bytes - self.lent.as_ref().map_or(0, Bytes::len);
-        let lent = if range.end > head { self.lent.as_ref() } else { None };
-        Self {
-            lent: lent.map(|lent| lent.slice(range.start.saturating_sub(head)..range.end - head)),
-            bytes: range.len(),
-            pieces: self.pieces.as_ref().and_then(|pieces| pieces.slice(range)),
-        }
+    /// Cuts the bytes between the lent buffers, because an operation takes only one of them.
+    pub(crate) fn segments(&self) -> impl Iterator<Item = Range<usize>> {
+        let cuts = || self.lent_buffers().skip(1).map(|(start, _)| start);
+        once(0).chain(cuts()).zip(cuts().chain([self.bytes])).map(|(start, end)| start..end)
+    }
+
+    /// The buffers of `range`, which lies within one [segment](Self::segments).
+    pub(crate) fn slice(&self, range: Range<usize>) -> Slice {
+        let last = self.lent_buffers().take_while(|(start, _)| *start < range.end).last();
+        let lent = last.map(|(start, buffer)| buffer.slice(range.start.saturating_sub(start)..range.end - start));
+        Slice { pieces: self.pieces.slice(range), lent }
+    }
+
+    /// Each lent buffer, with its offset in the write.
+    fn lent_buffers(&self) -> impl Iterator<Item = (usize, &Bytes)> {
+        let mut end = self.bytes - self.lent.len();
+        self.lent.buffers().map(move |buffer| {
+            let start = end;
+            end += buffer.len();
+            (start, buffer)
+        })
     }
 }
 
@@ -106,7 +122,8 @@ pub(crate) fn take_placed(placed: &mut Option<Span>, bytes: usize) -> Span {
 /// Copies the payloads that are still in `placed` to ordinary memory, so that their values can be regrouped.
 pub(crate) fn copy_out(values: &mut [PendingPut], slot_size: usize, mut placed: Span) {
     for (index, value) in values.iter_mut().filter(|value| matches!(value.payload, Payload::Placed)).enumerate() {
-        value.payload = Payload::Given(Bytes::copy_from_slice(&placed.bytes()[value.payload_range(index * slot_size)]));
+        let copy = Bytes::copy_from_slice(&placed.bytes()[value.payload_range(index * slot_size)]);
+        value.payload = Payload::Given(copy.into());
     }
 }
 
@@ -123,14 +140,15 @@ pub(crate) fn build(
     for (index, value) in values.iter_mut().enumerate() {
         let payload = value.payload_range(index * slot_size);
         let crc = match (&value.payload, value.crc) {
-            (Payload::Given(given), None) => checksum::copied(given, &mut bytes[payload]),
+            (Payload::Given(given), None) => checksum::gathered(given.buffers(), &mut bytes[payload]),
             (Payload::Given(given), Some(crc)) => {
-                bytes[payload].copy_from_slice(given);
+                let mut rest = &mut bytes[payload];
+                given.buffers().for_each(|buffer| rest.put_slice(buffer));
                 crc
             }
             (Payload::Placed, None) => checksum::of(&bytes[payload]),
             (Payload::Lent(lent), None) => {
-                value.shared_sum.as_ref().map_or_else(|| checksum::of(lent), |sum| sum.get())
+                value.shared_sum.as_ref().map_or_else(|| Sum::of_all(lent.buffers()).crc, |sum| sum.get())
             }
             (Payload::Lent(_) | Payload::Placed | Payload::Kept { .. }, Some(crc)) => crc,
             (Payload::Kept { .. }, None) => unreachable!("the first attempt computed the checksum"),
@@ -154,7 +172,7 @@ pub(crate) fn build(
     if let Payload::Lent(lent) = &last.payload {
         let head = last.header_bytes();
         let pieces = LocalBuffer::of_span(&span, 0..head)?.into();
-        return Ok(Frames { pieces: Some(pieces), lent: Some(lent.clone()), bytes: head + lent.len() });
+        return Ok(Frames { pieces, lent: lent.clone(), bytes: head + lent.len() });
     }
     if let Payload::Kept { span: kept, at } = &last.payload {
         let head = last.header_bytes();
@@ -162,7 +180,7 @@ pub(crate) fn build(
         let length = head + payload.len();
         let head = LocalBuffer::of_span(&span, 0..head)?;
         let pieces = if payload.is_empty() { head.into() } else { [head, LocalBuffer::of_span(kept, payload)?].into() };
-        return Ok(Frames { pieces: Some(pieces), lent: None, bytes: length });
+        return Ok(Frames { pieces, lent: Gather::default(), bytes: length });
     }
     let end = last.payload_range((values.len() - 1) * slot_size).end;
     for (index, value) in values.iter_mut().enumerate() {
@@ -170,7 +188,7 @@ pub(crate) fn build(
             value.payload = Payload::Kept { span: Arc::clone(&span), at: index * slot_size };
         }
     }
-    Ok(Frames { pieces: Some(LocalBuffer::of_span(&span, 0..end)?.into()), lent: None, bytes: end })
+    Ok(Frames { pieces: LocalBuffer::of_span(&span, 0..end)?.into(), lent: Gather::default(), bytes: end })
 }
 
 fn header(namespace: NamespaceId, value: &PendingPut) -> FrameHeader {

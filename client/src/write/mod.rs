@@ -27,4 +27,4 @@ mod throttle;
 mod versions;
 mod writer;
 
-pub(crate) use writer::Writer;
+pub(crate) use writer::{Put, Writer};

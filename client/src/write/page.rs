@@ -88,7 +88,7 @@ impl Writer {
     ) -> Result<(), PutError> {
         let (key, bytes, payload, placed) = match memory {
             PageMemory::Frame(frame) => (frame.key, frame.payload.len(), Payload::Placed, Some(frame.memory.into())),
-            PageMemory::Lent(key, payload) => (key, payload.len(), Payload::Lent(payload), None),
+            PageMemory::Lent(key, payload) => (key, payload.len(), Payload::Lent(payload.into()), None),
         };
         self.endpoints.ready(clock.deadline).await?;
         let pool = self.pools.get(self.page_pool(namespace, copies, &key, bytes));
@@ -154,8 +154,14 @@ impl Writer {
         for (index, (key, bytes)) in pages.into_iter().enumerate() {
             let pool = self.page_pool(namespace, copies, &key, bytes.len());
             let length = bytes.len() as u64;
-            let page =
-                PendingPut::new(self.versions.next(), index, key, Payload::Given(bytes), length, PutMode::Create);
+            let page = PendingPut::new(
+                self.versions.next(),
+                index,
+                key,
+                Payload::Given(bytes.into()),
+                length,
+                PutMode::Create,
+            );
             by_pool.entry(pool).or_default().push(page);
         }
         let groups = by_pool

@@ -2,8 +2,7 @@
 //!
 //! `writer.rs` creates a [`PendingPut`] for each value, and `pipeline.rs` advances it until it has a result.
 
-use crate::{checksum::SharedSum, error::PutError, session::retry::AttemptResult, types::PutMode};
-use bytes::Bytes;
+use crate::{checksum::SharedSum, error::PutError, gather::Gather, session::retry::AttemptResult, types::PutMode};
 use quarry_fabric::Span;
 use quarry_wire::{frame::header_bytes, key::Key, version::Version};
 use std::{ops::Range, sync::Arc};
@@ -69,9 +68,9 @@ impl PendingPut {
 #[derive(Clone, Debug)]
 pub(crate) enum Payload {
     /// In the caller's memory, and copied into the window.
-    Given(Bytes),
+    Given(Gather),
     /// In the caller's memory, and sent from there.
-    Lent(Bytes),
+    Lent(Gather),
     /// Filled in place, in the next unused slot of the group's reserved memory.
     Placed,
     /// Still in reserved memory after an earlier attempt.

@@ -19,7 +19,7 @@ use crate::{
     },
     session::{Session, retry::Fault},
     write::{
-        frames::Frames,
+        frames::{Frames, Slice},
         open,
         slab::{Armed, Slab},
         slow,
@@ -107,34 +107,33 @@ impl HolderWriter<'_> {
     }
 
     async fn write_parts(self, slot: u32, frames: &Frames, until: Instant, alone: bool) -> Result<(), WriteFailure> {
-        let flow = if frames.bytes() >= OPERATION_BYTES_MIN {
-            Some(self.endpoints.flow(self.holder.node, self.holder.rail, Direction::Write))
-        } else {
-            None
-        };
-        let flow = flow.as_deref();
-        let Some(parts) = flow.map(|flow| flow.split(0..frames.bytes())).filter(|parts| parts.len() > 1) else {
-            return self.operation(flow, (slot, 0), frames, until, alone).await;
-        };
-        let write = |part: Range<usize>| async move {
-            self.operation(flow, (slot, part.start), &frames.slice(part), until, false).await
-        };
-        parts.map(write).collect::<FuturesUnordered<_>>().try_collect().await
+        if frames.bytes() < OPERATION_BYTES_MIN {
+            return self.operation(None, (slot, 0..frames.bytes()), frames, until, alone).await;
+        }
+        let flow = self.endpoints.flow(self.holder.node, self.holder.rail, Direction::Write);
+        let parts = Vec::from_iter(frames.segments().flat_map(|segment| flow.split(segment)));
+        if let [whole] = &parts[..] {
+            return self.operation(Some(&flow), (slot, whole.clone()), frames, until, alone).await;
+        }
+        let write = |part| self.operation(Some(&flow), (slot, part), frames, until, false);
+        parts.into_iter().map(write).collect::<FuturesUnordered<_>>().try_collect().await
     }
 
-    /// Writes `frames` at an offset from a slot, with one operation.
+    /// Writes a range of `frames`, which start at a slot, with one operation.
     async fn operation(
         self,
         flow: Option<&Flow>,
-        (slot, offset): (u32, usize),
+        (slot, range): (u32, Range<usize>),
         frames: &Frames,
         until: Instant,
         alone: bool,
     ) -> Result<(), WriteFailure> {
         let Self { session, endpoints, slab, holder, stripe, overtime } = self;
         let mut target = slab.target(holder, slot, stripe);
-        target.at += offset as u64;
-        let transfer = transfer_time(frames.bytes());
+        target.at += range.start as u64;
+        let bytes = range.len();
+        let Slice { pieces, lent } = frames.slice(range);
+        let transfer = transfer_time(bytes);
         let began = Instant::now();
         let end = overtime.unwrap_or(until);
         let wait = if alone { Wait::spinning_until(end) } else { Wait::until(end) };
@@ -144,7 +143,7 @@ impl HolderWriter<'_> {
         let mut repeated = false;
         loop {
             let admitted = match flow {
-                Some(flow) => Some(flow.admit(frames.bytes(), end).await),
+                Some(flow) => Some(flow.admit(bytes, end).await),
                 None => None,
             };
             if admitted.is_some() && !slab.may_write() {
@@ -152,7 +151,7 @@ impl HolderWriter<'_> {
             }
             slab.begin_write(holder.node);
             let outcome = {
-                let mut write = pin!(endpoints.write(&target, frames.pieces(), frames.lent(), frames.bytes(), wait));
+                let mut write = pin!(endpoints.write(&target, pieces.as_ref(), lent.as_ref(), bytes, wait));
                 // A spinning write ends in its first poll. It needs no timer, which would wake the runtime's thread.
                 if let Poll::Ready(written) = poll!(&mut write) {
                     written.map_err(WriteFailure::from)

@@ -4,6 +4,7 @@
 //! results in the caller's order. It also drops this client's cached descriptors of the written keys.
 
 use super::{
+    frames::LENT_BYTES_MIN,
     pending::{Payload, PendingPut},
     pipeline::{Outcomes, PutGroup, PutPipeline},
     pool_key::SlabPoolKey,
@@ -14,6 +15,7 @@ use crate::{
     checksum::SharedSum,
     endpoints::Endpoints,
     error::PutError,
+    gather::Gather,
     read::resolve::cache::Cache,
     session::{Session, calls::Scope},
     types::{PutItem, PutMode},
@@ -25,6 +27,22 @@ use quarry_fabric::{Pool, SoleSpan, Span};
 use quarry_wire::{ids::NamespaceId, key::Key, version::Version};
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
 use tokio::{task::JoinSet, time::Instant};
+
+/// One value to write.
+#[derive(Clone, Debug)]
+pub(crate) struct Put {
+    pub(crate) key: Key,
+    pub(crate) payload: Gather,
+    pub(crate) mode: PutMode,
+    /// The version that the value gets, unless its key has a later one.
+    pub(crate) version: Version,
+}
+
+impl Put {
+    pub(crate) fn new(PutItem { key, bytes, mode }: PutItem, version: Version) -> Self {
+        Self { key, payload: bytes.into(), mode, version }
+    }
+}
 
 /// The write path: assigns versions, groups values by slab pool and runs one pipeline per group.
 #[derive(Debug)]
@@ -68,12 +86,16 @@ impl Writer {
         self.pools.clear();
     }
 
-    /// Starts to open the slabs that a put of `items` would wait for.
-    pub(crate) fn prepare<'a>(&self, namespace: NamespaceId, terms: Terms, items: impl Iterator<Item = &'a PutItem>) {
+    /// Starts to open the slabs that puts of these keys and lengths would wait for.
+    pub(crate) fn prepare<'a>(
+        &self,
+        namespace: NamespaceId,
+        terms: Terms,
+        items: impl Iterator<Item = (&'a Key, usize)>,
+    ) {
         let shards = self.session.control.shards();
         let mut slots: BTreeMap<SlabPoolKey, usize> = BTreeMap::new();
-        for pool in items.flat_map(|item| SlabPoolKey::of(namespace, terms, &item.key, item.bytes.len() as u64, shards))
-        {
+        for pool in items.flat_map(|(key, bytes)| SlabPoolKey::of(namespace, terms, key, bytes as u64, shards)) {
             *slots.entry(pool).or_default() += 1;
         }
         for (pool, slots) in slots {
@@ -87,7 +109,7 @@ impl Writer {
         self: &Arc<Self>,
         namespace: NamespaceId,
         terms: Terms,
-        items: Vec<(PutItem, Version)>,
+        items: Vec<Put>,
     ) -> BoxFuture<'_, Vec<Result<Version, PutError>>> {
         Box::pin(self.put_given(namespace, terms, items))
     }
@@ -96,7 +118,7 @@ impl Writer {
         self: &Arc<Self>,
         namespace: NamespaceId,
         terms: Terms,
-        items: Vec<(PutItem, Version)>,
+        items: Vec<Put>,
     ) -> Vec<Result<Version, PutError>> {
         let count = items.len();
         let deadline = match self.session.deadline() {
@@ -105,15 +127,14 @@ impl Writer {
         };
         let mut results: Vec<Option<Result<Version, PutError>>> = (0..count).map(|_| None).collect();
         let shards = self.session.control.shards();
-        let keys: Vec<Key> = items.iter().map(|(item, _)| item.key.clone()).collect();
+        let keys: Vec<Key> = items.iter().map(|item| item.key.clone()).collect();
         let mut by_pool: BTreeMap<SlabPoolKey, Vec<PendingPut>> = BTreeMap::new();
-        for (index, (PutItem { key, bytes, mode }, version)) in items.into_iter().enumerate() {
-            let found = bytes.len() as u64;
+        for (index, Put { key, payload, mode, version }) in items.into_iter().enumerate() {
+            let found = payload.len() as u64;
             match SlabPoolKey::of(namespace, terms, &key, found, shards) {
                 Ok(pool) => {
                     let values = by_pool.entry(pool).or_insert_with(|| Vec::with_capacity(count - index));
-                    let payload = if self.may_lend(&bytes) { Payload::Lent(bytes) } else { Payload::Given(bytes) };
-                    values.push(PendingPut::new(version, index, key, payload, found, mode));
+                    values.push(PendingPut::new(version, index, key, self.lend_or_copy(payload), found, mode));
                 }
                 Err(error) => results[index] = Some(Err(error)),
             }
@@ -128,6 +149,16 @@ impl Writer {
             results[index] = Some(result);
         }
         in_order(results)
+    }
+
+    /// Each lent buffer takes an operation of its own, so the buffers must be large on average.
+    fn lend_or_copy(&self, payload: Gather) -> Payload {
+        let is_large = payload.len() >= LENT_BYTES_MIN * payload.buffers().count().max(1);
+        if is_large && payload.buffers().all(|buffer| self.endpoints.is_cheap_source(buffer)) {
+            Payload::Lent(payload)
+        } else {
+            Payload::Given(payload)
+        }
     }
 
     /// Writes frames whose payloads the caller filled in place. One result per frame, in order.
@@ -251,7 +282,7 @@ impl Writer {
 
 /// Lets other threads sum the payloads that are sent in place. The others are summed while they are copied.
 fn share_checksums(values: &mut [PendingPut]) {
-    fn lent(value: &PendingPut) -> Option<&bytes::Bytes> {
+    fn lent(value: &PendingPut) -> Option<&Gather> {
         if let Payload::Lent(bytes) = &value.payload { Some(bytes) } else { None }
     }
     let sums = SharedSum::start(values.iter().filter_map(lent));

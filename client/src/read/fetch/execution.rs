@@ -11,7 +11,7 @@
 
 use crate::{
     checksum::{self, Sum},
-    endpoints::{Source, buffers::Buffer, transfer_time},
+    endpoints::{Source, transfer_time},
     read::{
         check::{CopyError, Expected},
         fetch::{
@@ -25,7 +25,8 @@ use crate::{
         },
         payload_target::PayloadTarget,
         pending::{PendingGet, State},
-        resolve::signatures::{self, BatchSignature},
+        resolve::{cache::CopyLocation, signatures},
+        scatter::Scatter,
     },
 };
 use bytes::Bytes;
@@ -146,7 +147,7 @@ impl<'e, 'a> Execution<'e, 'a> {
     fn check_signatures(&self) {
         let gets = self.batch.gets.lock();
         let view = self.batch.fetcher.session.control.view().read();
-        signatures::check(&view, signatures_of(&self.plan.frames, &gets));
+        signatures::check(&view, copies_of(&self.plan.frames, &gets).map(|copy| &copy.signature));
     }
 
     /// The nodes whose reads have lost to a hedge.
@@ -199,8 +200,8 @@ impl<'e, 'a> Execution<'e, 'a> {
         }
         let now = self.batch.fetcher.session.options.clock.boot();
         let gets = self.batch.gets.lock();
-        if !signatures_of(self.frames(run), &gets).all(BatchSignature::is_valid) {
-            return Some(self.unreachable(run, &"the signature of a copy on this node is invalid"));
+        if !copies_of(self.frames(run), &gets).all(CopyLocation::is_attested) {
+            return Some(self.unreachable(run, &"the proof or the signature of a copy on this node is invalid"));
         }
         if self.frames(run).iter().all(|frame| gets[frame.get].needs_new_lease(now, latency)) {
             return Some(CopyError::LeaseExpired);
@@ -228,8 +229,8 @@ impl<'e, 'a> Execution<'e, 'a> {
             let payload = &rest[..length(frame.payload)];
             if self.verify_frame(get, run, frame.offset, head, Sum::of(payload)) {
                 let bytes = match &mut get.into {
-                    Some(buffer) => {
-                        buffer.bytes()[..payload.len()].copy_from_slice(payload);
+                    Some(buffers) => {
+                        buffers.fill(payload);
                         Bytes::new()
                     }
                     None => self.batch.fetcher.values.copy_of(payload),
@@ -252,25 +253,26 @@ impl<'e, 'a> Execution<'e, 'a> {
             return self.read_window(run, window, posting).await;
         }
         let head = self.window_span(window, HEADER_BYTES_MAX).await?;
-        // Cancellation drops the buffer, but the operation keeps its memory alive until completion.
-        let buffer = self.batch.gets.lock()[frame.get].into.take().map(PayloadTarget::Buffer);
+        // Cancellation drops the buffers, but each operation keeps its memory alive until completion.
+        let buffers = self.batch.gets.lock()[frame.get].into.take().map(PayloadTarget::Buffers);
         let pooled = pooled.map(|span| PayloadTarget::Pooled(Arc::new(span)));
-        let mut target = buffer.or(pooled).expect("a buffer or a pooled span exists");
-        let outcome = match Parts::frame(head, header, target.span(), payload) {
+        let mut target = buffers.or(pooled).expect("a buffer or a pooled span exists");
+        let parts = Parts::frame(head, header, target.spans(), payload);
+        let outcome = match parts {
             Ok(parts) => self.race(run, parts, posting).await,
             Err(error) => Err(self.unreachable(run, &error)),
         };
         if outcome == Ok(Winner::Hedge) {
             *window = None;
-            if let PayloadTarget::Buffer(mut buffer) = target {
-                self.reclaim(run, &mut buffer).await;
-                self.batch.gets.lock()[frame.get].return_buffer(buffer);
+            if let PayloadTarget::Buffers(mut buffers) = target {
+                self.reclaim(run, &mut buffers).await;
+                self.batch.gets.lock()[frame.get].return_buffers(buffers);
             }
             return Ok(());
         }
         let mut sum = None;
         if outcome.is_ok() {
-            let work = move || (Some(Sum::of(&target.bytes()[..payload])), target);
+            let work = move || (Some(target.sum(payload)), target);
             // A single read has nothing else to do meanwhile.
             let is_shared =
                 payload >= checksum::SHARED_BYTES_MIN && self.plan.runs.len() > 1 && checksum::helpers() > 0;
@@ -279,9 +281,9 @@ impl<'e, 'a> Execution<'e, 'a> {
         let get = &mut self.batch.gets.lock()[frame.get];
         let is_valid =
             sum.is_some_and(|sum| self.verify_frame(get, run, frame.offset, &span_bytes(window)[..header], sum));
-        let (buffer, value) = target.into_parts();
-        if let Some(buffer) = buffer {
-            get.return_buffer(buffer);
+        let (buffers, value) = target.into_parts();
+        if let Some(buffers) = buffers {
+            get.return_buffers(buffers);
         }
         if is_valid {
             get.complete(value, payload);
@@ -289,13 +291,13 @@ impl<'e, 'a> Execution<'e, 'a> {
         outcome.map(drop)
     }
 
-    /// Takes a caller's buffer back from a read that has lost to its hedge. Only closing the endpoint ends that read.
-    async fn reclaim(&self, run: &Run, buffer: &mut Buffer) {
-        if buffer.is_in_use() {
+    /// Takes a caller's buffers back from a read that has lost to its hedge. Only closing the endpoint ends that read.
+    async fn reclaim(&self, run: &Run, buffers: &mut Scatter) {
+        if buffers.is_in_use() {
             self.batch.fetcher.endpoints.abort_reads_from(self.node(run));
         }
         // The read has ended. The thread that saw this may still be releasing its memory.
-        while buffer.is_in_use() {
+        while buffers.is_in_use() {
             yield_now().await;
         }
     }
@@ -468,9 +470,9 @@ impl<'e, 'a> Execution<'e, 'a> {
     }
 }
 
-fn signatures_of<'a>(frames: &'a [Frame], gets: &'a [PendingGet]) -> impl Iterator<Item = &'a BatchSignature> {
+fn copies_of<'a>(frames: &'a [Frame], gets: &'a [PendingGet]) -> impl Iterator<Item = &'a CopyLocation> {
     frames.iter().filter_map(|frame| match &gets[frame.get].state {
-        State::Found { found, .. } => Some(&found.copies[frame.copy].signature),
+        State::Found { found, .. } => Some(&found.copies[frame.copy]),
         State::Unresolved { .. } | State::Done(_) => None,
     })
 }

@@ -33,26 +33,37 @@ impl Parts {
         Ok(Self { first, further: parts.collect::<Result<_, _>>()? })
     }
 
-    /// Fills the first `header` bytes of `head`, and then the first `payload` bytes of `body`.
-    pub(crate) fn frame(
+    /// Fills the first `header` bytes of `head`, and then the first `payload` bytes of `bodies`. Each body has operations of
+    /// its own, so that none needs more than two pieces.
+    pub(crate) fn frame<'a>(
         head: &Arc<Span>,
         header: usize,
-        body: &Arc<Span>,
+        bodies: impl IntoIterator<Item = &'a Arc<Span>>,
         payload: usize,
     ) -> Result<Self, FabricError> {
         let mut first = part(head, 0..header, 0)?;
-        let mut ranges = cut(payload);
-        // The fabric does not accept empty pieces.
-        if let Some(range) = ranges.next().filter(|range| !range.is_empty()) {
-            first.bytes += range.len() as u64;
-            first.local = first.local.and(LocalBuffer::of_span(body, range)?)?;
+        let mut further = Vec::new();
+        let mut filled = 0;
+        for body in bodies {
+            let bytes = body.len().min(payload - filled);
+            // The fabric does not accept empty pieces.
+            for range in cut(bytes).filter(|range| !range.is_empty()) {
+                if filled + range.start == 0 {
+                    first.bytes += range.len() as u64;
+                    first.local = first.local.and(LocalBuffer::of_span(body, range)?)?;
+                } else {
+                    further.push(part(body, range, header + filled)?);
+                }
+            }
+            filled += bytes;
         }
-        Ok(Self { first, further: ranges.map(|range| part(body, range, header)).collect::<Result<_, _>>()? })
+        Ok(Self { first, further })
     }
 }
 
-fn part(span: &Arc<Span>, range: Range<usize>, header: usize) -> Result<Part, FabricError> {
-    let offset = (header + range.start) as u64;
+/// The operation for `range` of a `span` that begins at `span_offset` in the run.
+fn part(span: &Arc<Span>, range: Range<usize>, span_offset: usize) -> Result<Part, FabricError> {
+    let offset = (span_offset + range.start) as u64;
     let bytes = range.len() as u64;
     Ok(Part { offset, bytes, local: Pieces::one(LocalBuffer::of_span(span, range)?) })
 }
@@ -73,13 +84,14 @@ mod tests {
     fn the_parts_of_a_frame_follow_each_other_and_none_exceeds_two_mib() {
         const MIB: u64 = 1 << 20;
         let pool = Pool::new(8 << 20).unwrap();
-        let [head, body] = [128, 4 << 20].map(|bytes| Arc::new(pool.try_take(bytes).unwrap()));
+        let [head, body, next] = [128, 4 << 20, 128].map(|bytes| Arc::new(pool.try_take(bytes).unwrap()));
         let parts = |payload| {
-            let Parts { first, further } = Parts::frame(&head, 128, &body, payload).unwrap();
+            let Parts { first, further } = Parts::frame(&head, 128, [&body, &next], payload).unwrap();
             [first].iter().chain(&further).map(|part| (part.offset, part.bytes)).collect::<Vec<_>>()
         };
         assert_eq!(parts(0), [(0, 128)]);
         assert_eq!(parts(2 << 20), [(0, 2 * MIB + 128)]);
         assert_eq!(parts((3 << 20) + 5), [(0, MIB + 128), (MIB + 128, MIB), (2 * MIB + 128, MIB + 5)]);
+        assert_eq!(parts((4 << 20) + 5)[2..], [(2 * MIB + 128, 2 * MIB), (4 * MIB + 128, 5)]);
     }
 }

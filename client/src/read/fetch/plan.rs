@@ -8,6 +8,7 @@ use crate::{
         check::CopyError,
         pending::{PendingGet, State, check_fit},
         resolve::cache::{CopyLocation, ValueLocation},
+        scatter::Scatter,
     },
     session::view::View,
 };
@@ -67,7 +68,7 @@ pub(crate) struct Frame {
     pub(crate) payload: u64,
     /// Whether another copy remains to be tried, in memory or in a journal.
     has_fallback: bool,
-    /// Whether the payload has a caller's buffer or is large enough for the value pool.
+    /// See [`may_read_directly`].
     direct: bool,
 }
 
@@ -129,14 +130,20 @@ pub(crate) fn plan(
         let payload = found.payload_bytes;
         if location.offset.checked_add(header + payload).is_none_or(|end| end > length) {
             let what = format!("its frame would end beyond the region's {length} bytes");
-            get.record_failure(CopyError::Corrupt { node: location.region.node, what });
+            let node = location.region.node;
+            // A corrupt block is deleted, which a forged location must not cause.
+            get.record_failure(if location.is_attested() {
+                CopyError::Corrupt { node, what }
+            } else {
+                CopyError::Unreachable { node, last: what }
+            });
             continue;
         }
-        if has_fallback && payload >= DIRECT_BYTES {
+        let direct = may_read_directly(get.into.as_ref(), payload);
+        if has_fallback && direct && payload >= DIRECT_BYTES {
             *plan.loads.entry(location.region.node).or_default() += payload;
         }
         let region = plan.region(&location);
-        let direct = get.into.is_some() || payload >= DIRECT_BYTES;
         plan.frames.push(Frame {
             get: index,
             copy,
@@ -150,6 +157,15 @@ pub(crate) fn plan(
     }
     plan.join();
     plan
+}
+
+/// Whether a payload has a destination that is worth an operation for each of its buffers.
+fn may_read_directly(into: Option<&Scatter>, payload: u64) -> bool {
+    match into.map(|it| it.buffers().count() as u64) {
+        Some(1) => true,
+        Some(buffers) => payload >= buffers * DIRECT_BYTES,
+        None => payload >= DIRECT_BYTES,
+    }
 }
 
 /// Plans second reads for the unfinished gets among `frames`, if each has an untried copy on a node that has not failed.

@@ -16,6 +16,7 @@ use crate::{
     read::{
         check::CopyError,
         pending::{PendingGet, State, VerifiedValue, check_fit, final_error},
+        scatter::Scatter,
         staged::{Partial, StagedReader},
     },
     session::{Session, retry},
@@ -198,7 +199,7 @@ impl JournalReader {
             let staged = &self.staged;
             let range = range.clone();
             let read = PageRead { control, staged, node: *node, page, range, stall_timeout, share, until, patience };
-            let error = match read.read(&mut partial, get.into.as_mut()).await {
+            let error = match read.read(&mut partial, get.into.as_mut().map(Scatter::single)).await {
                 Ok(None) => {
                     // The holder is slow. Another may continue, and no byte is sent twice.
                     let better = untried.iter().take_while(|(other, _)| self.is_worth_a_move(*node, *other)).count();
@@ -257,11 +258,11 @@ impl JournalReader {
     }
 
     /// Whether a slow read should continue at another holder, which must then read the page from its own disk. If reads
-    /// pile up there too, all links are full.
+    /// pile up there too, all links are full. And where clients queue, a read that moved would pass them.
     fn is_worth_a_move(&self, from: NodeId, to: NodeId) -> bool {
         let reads = |node| self.busy.lock().get(&node).copied().unwrap_or(0);
         let has_failed = self.failed.lock().contains_key(&to);
-        !has_failed && 2 * reads(to) < reads(from)
+        !has_failed && !self.staged.traffic.has_queued() && 2 * reads(to) < reads(from)
     }
 
     fn count_read(&self, node: NodeId) -> Busy<'_> {

@@ -3,7 +3,7 @@
 //! An entry is usable only within its lease, only if it was resolved after this client's last write to the key, and
 //! only if no revocation has arrived since. Callers pass in the time from the boot clock.
 
-use super::signatures::BatchSignature;
+use super::{pending_proof::PendingProof, signatures::BatchSignature};
 use crate::error::GetError;
 use quarry_wire::{
     ids::{Incarnation, NamespaceId, RegionId},
@@ -15,7 +15,8 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 /// The result of resolving a key: its location, or `None` if the key has no value.
 pub(crate) type Resolved = Result<Option<Arc<ValueLocation>>, GetError>;
 
-/// The location of a value, verified against the signature of at least one holder.
+/// The location of a value, verified against the signature of at least one holder. One from `runs.rs` is the
+/// exception: it is unverified until a copy [is attested](CopyLocation::is_attested), and is never cached.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct ValueLocation {
     pub(crate) version: Version,
@@ -48,8 +49,16 @@ pub(crate) struct CopyLocation {
     pub(crate) offset: u64,
     /// Selects the preferred holder. Adjacent slots share the value, so that one operation can read them.
     pub(crate) spread: u64,
-    /// The copy may be read only once this is valid.
     pub(crate) signature: BatchSignature,
+    /// `None` if the copy was proven with its reply.
+    pub(crate) proof: Option<PendingProof>,
+}
+
+impl CopyLocation {
+    /// Whether the copy may be read: its signature has passed, and its proof holds. Checks a pending proof.
+    pub(crate) fn is_attested(&self) -> bool {
+        self.signature.is_valid() && self.proof.as_ref().is_none_or(PendingProof::holds)
+    }
 }
 
 #[derive(Debug)]

@@ -197,15 +197,20 @@ impl Proof<'_> {
         if batch.region.node != batch.node || !batch.proven.shows(&attestation.leaf(), copy.leaf as usize, path) {
             return Err(format!("{} did not attest to this version at this location", batch.region.node));
         }
-        let spread = batch.grant.sequence.number.wrapping_mul(31).wrapping_add(u64::from(copy.slot) / NEIGHBOURS);
         Ok(CopyLocation {
             region: batch.region,
             incarnation: batch.incarnation,
             offset,
-            spread,
+            spread: spread(batch.grant, SlotIndex(copy.slot)),
             signature: batch.signature.clone(),
+            proof: None,
         })
     }
+}
+
+/// The [`CopyLocation::spread`] of the value in this slot.
+pub(crate) fn spread(grant: GrantId, slot: SlotIndex) -> u64 {
+    grant.sequence.number.wrapping_mul(31).wrapping_add(u64::from(slot.0) / NEIGHBOURS)
 }
 
 #[cfg(test)]

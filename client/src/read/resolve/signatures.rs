@@ -1,7 +1,8 @@
 //! The signatures of the batches in a reply, and when they are checked (*Nothing unsigned*).
 //!
-//! A check takes tens of microseconds, and values that were stored singly have one signature per copy. A lookup therefore
-//! checks only the copy of each value that it expects to read. Any other is checked before it is read.
+//! A check takes tens of microseconds, and values that were stored singly have one signature per copy. A lookup that pins
+//! therefore checks only the copy of each value that it expects to read, and one that gets runs checks none. Any other
+//! copy is checked before it is read.
 //!
 //! A *batch* is a set of attestations that one data node has signed together.
 

@@ -10,8 +10,8 @@ use std::{collections::BTreeSet, path::Path};
 const LAYERS: [(&str, &str); 3] = [
     (
         "client/src",
-        "checksum types error metrics stats config session endpoints limits read write shared namespace client objects \
-         blocks",
+        "gather checksum types error metrics stats config session endpoints limits read write shared namespace client \
+         objects blocks",
     ),
     (
         "datanode/src",
