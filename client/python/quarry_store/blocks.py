@@ -4,7 +4,7 @@ A job reports misses instead of raising an error of the cluster or waiting for a
 buffer or a list of buffers in host memory, under a key of any length. The first store of a key wins.
 Pass the blocks of a prompt in their order: eviction then takes its tail before its head.
 
-Blocks that are stored with a `group`, such as a model's name, can be cleared together. The group is no part of a key.
+Blocks that are stored with a `group`, such as a model's name, can be cleared together.
 """
 
 import logging
@@ -24,9 +24,21 @@ from ._core.logs import log_aside
 from ._core.settings import Location, Options, parse_setting, resolve
 from ._core.stats import BlockStats, JobStats, Stats
 from ._core.unused import UnusedCause, UnusedHits
+from ._native import BlockKey
 from .errors import ConfigurationError, QuarryError
 
-__all__ = ["SETTINGS", "Block", "BlockClient", "BlockStats", "Job", "JobStats", "Outcome", "Queue", "memory_at"]
+__all__ = [
+    "SETTINGS",
+    "Block",
+    "BlockClient",
+    "BlockKey",
+    "BlockStats",
+    "Job",
+    "JobStats",
+    "Outcome",
+    "Queue",
+    "memory_at",
+]
 
 Tag = TypeVar("Tag")
 Block: TypeAlias = Data | Sequence[Data]
@@ -38,6 +50,7 @@ SETTINGS: Mapping[str, type] = {
     "budget": float,
     "lock_ttl": float,
     "lease_hits": bool,
+    "key_format": int,
     "window_bytes": int,
     "provider": str,
     "fabric_bind": str,
@@ -129,6 +142,9 @@ class BlockClient:
 
     With `lease_hits`, a lookup is about twice as fast, but a block that vanishes in the next half second can be loaded
     for only 2 s. Turn it on for an engine that recomputes after a failed load.
+
+    With `key_format=2`, a block of up to 4 MiB is one value, which makes lookups and stores faster. A key then contains
+    its group, so pass a group to `keys`. Clients share blocks only if they have the same format.
     """
 
     def __init__(
@@ -139,11 +155,15 @@ class BlockClient:
         budget: float = 1.0,
         lock_ttl: float = 60.0,
         lease_hits: bool = False,
+        key_format: int = 1,
         **options: Unpack[Options],
     ) -> None:
+        if key_format not in (1, 2):
+            raise ConfigurationError(f"the Quarry setting key_format must be 1 or 2, not {key_format!r}")
         logs.start()
         self.namespace = namespace
-        self._native = _native.open_blocks(resolve(cluster, **options), namespace, budget, lock_ttl, lease_hits).wait()
+        settings = resolve(cluster, **options)
+        self._native = _native.open_blocks(settings, namespace, budget, lock_ttl, lease_hits, key_format == 2).wait()
         self._errors = _ErrorLog()
         self._errors.record(self.outage)
         self._unused = UnusedHits()
@@ -199,7 +219,14 @@ class BlockClient:
         """
         self._native.register(shared(memory)).wait()
 
-    def lookup(self, keys: Iterable[Key], *, group: Key | None = None) -> Job:
+    def keys(self, prefix: Key, names: Iterable[Key], *, group: Key | None = None) -> list[BlockKey]:
+        """Returns the key of `prefix + name` for each name, which every call accepts without hashing it again.
+
+        The keys remember their `group`, so a job need not name it. All keys of one job must have the same group.
+        """
+        return self._native.keys(prefix, key_list(names), group)
+
+    def lookup(self, keys: Iterable[Key | BlockKey], *, group: Key | None = None) -> Job:
         """Finds and locks blocks. A locked block can be loaded despite eviction and deletes.
 
         If too much of the cache is locked, only the leading hits are reported, with a `NoSpaceError`.
@@ -207,26 +234,26 @@ class BlockClient:
         """
         return Job(self._native.lookup(key_list(keys), group), self._errors)
 
-    def unlock(self, keys: Iterable[Key]) -> None:
+    def unlock(self, keys: Iterable[Key | BlockKey]) -> None:
         """Undoes one lookup hit per key, without blocking. A load that already exists keeps its blocks."""
         self._native.unlock(key_list(keys))
 
-    def touch(self, keys: Iterable[Key]) -> None:
+    def touch(self, keys: Iterable[Key | BlockKey]) -> None:
         """Counts blocks as used that the engine has found in its own memory. It neither blocks nor fails."""
         self._native.touch(key_list(keys))
 
-    def load(self, keys: Iterable[Key], blocks: Iterable[Block], *, group: Key | None = None) -> Job:
+    def load(self, keys: Iterable[Key | BlockKey], blocks: Iterable[Block], *, group: Key | None = None) -> Job:
         """Reads blocks, locked or not, into buffers of the sizes that they were stored from. It does not unlock."""
         return Job(self._native.load(key_list(keys), list(map(_views, blocks)), group), self._errors)
 
-    def store(self, keys: Iterable[Key], blocks: Iterable[Block], *, group: Key | None = None) -> Job:
+    def store(self, keys: Iterable[Key | BlockKey], blocks: Iterable[Block], *, group: Key | None = None) -> Job:
         """Writes the blocks that do not exist. An existing block counts as stored, and as used."""
         return Job(self._native.store(key_list(keys), list(map(_views, blocks)), group), self._errors)
 
     def clear(self, group: Key) -> None:
         """Deletes the blocks of `group`, or raises an error. Locked blocks stay loadable, as `lookup` describes.
 
-        Afterwards, jobs that name the group also miss the blocks that were stored without it.
+        In key format 1, later jobs that name the group also miss the blocks that were stored without it.
         """
         self._native.clear(group).wait()
 

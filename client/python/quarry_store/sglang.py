@@ -17,7 +17,7 @@ from ._core.unused import UnusedCause
 from ._engines.faults import contained
 from ._engines.sglang_compat import HYBRID_CONTROLLER, SGLANG
 from ._engines.weights import run_name
-from .blocks import SETTINGS, BlockClient
+from .blocks import SETTINGS, BlockClient, BlockKey
 from .errors import ConfigurationError
 from .prometheus import export
 
@@ -169,16 +169,33 @@ class QuarryStorage(HiCacheStorage):
         self._pools[name] = pool
 
     def _lookup(self, hashes: Sequence[str], transfers: Sequence[PoolTransfer]) -> PoolTransferResult:
-        """Finds the prefixes that every pool can restore, and keeps the pages of the longest one locked.
-
-        The KV pool is asked first. The further pools of `transfers` can only shorten its prefix.
-        """
+        """Finds the prefixes that every pool can restore, and keeps the pages of the longest one locked."""
         # A KV pool without bytes proves nothing on its own.
         if HOOKS.failure or not (transfers or self._pools[_KV].blocks_per_page):
             return PoolTransferResult(0, {}, [])
         self._locks.expire()
         scope = self._keys.scope()
-        locked: dict[Page, list[str]] = {}
+        if transfers or self._pools[_KV].blocks_per_page > 1:
+            return self._lookup_pools(scope, hashes, transfers)
+        return self._lookup_blocks(scope, hashes)
+
+    def _lookup_blocks(self, scope: Scope, hashes: Sequence[str]) -> PoolTransferResult:
+        """The lookup for most models, in which a page is one block of the KV pool."""
+        keys = self._pools[_KV].keys(self.client, scope, hashes)
+        found = self.client.lookup(keys).wait().ok if keys else []
+        length = leading(found)
+        self._locks.hold(hashes, {(_KV, hashes[page]): [keys[page]] for page in range(length)}, [], [])
+
+        if behind_gap := list(compress(keys[length:], found[length:])):
+            self.client.unlock(behind_gap)
+            self.count_unused("gap", len(behind_gap))
+        return PoolTransferResult(length, {PoolName.KV: length} if length else {}, list(range(1, length + 1)))
+
+    def _lookup_pools(
+        self, scope: Scope, hashes: Sequence[str], transfers: Sequence[PoolTransfer]
+    ) -> PoolTransferResult:
+        """Asks the KV pool first. The further pools of `transfers` can only shorten its prefix."""
+        locked: dict[Page, list[BlockKey]] = {}
         try:
             [found] = self._find(scope, [(_KV, hashes)], locked)
             length = leading(found)
@@ -207,19 +224,19 @@ class QuarryStorage(HiCacheStorage):
             self.client.unlock([key for keys in locked.values() for key in keys])
 
     def _find(
-        self, scope: Scope, pages: Sequence[tuple[str, Sequence[str]]], locked: dict[Page, list[str]]
+        self, scope: Scope, pages: Sequence[tuple[str, Sequence[str]]], locked: dict[Page, list[BlockKey]]
     ) -> list[list[bool]]:
         """Looks up the pages of several pools in one job, and adds the blocks that it has locked to `locked`."""
-        keys = [[self._pools[name].keys(scope.prefix, [page]) for page in hashes] for name, hashes in pages]
-        flat = [key for pool in keys for page in pool for key in page]
-        ok = iter(self.client.lookup(flat, group=scope.group).wait().ok if flat else ())
+        keys = [key for name, hashes in pages for key in self._pools[name].keys(self.client, scope, hashes)]
+        answers = zip(keys, self.client.lookup(keys).wait().ok if keys else [], strict=True)
         results = []
-        for (name, hashes), keys_by_page in zip(pages, keys, strict=True):
+        for name, hashes in pages:
+            blocks_per_page = self._pools[name].blocks_per_page
             found = []
-            for page, page_keys in zip(hashes, keys_by_page, strict=True):
-                blocks = list(islice(ok, len(page_keys)))
-                locked.setdefault((name, page), []).extend(compress(page_keys, blocks))
-                found.append(all(blocks))
+            for page in hashes:
+                hits = [key for key, is_hit in islice(answers, blocks_per_page) if is_hit]
+                locked.setdefault((name, page), []).extend(hits)
+                found.append(len(hits) == blocks_per_page)
             results.append(found)
         return results
 
@@ -250,9 +267,9 @@ class QuarryStorage(HiCacheStorage):
             hashes = next((batch.hashes for batch in batches if batch.hashes), [])
             scope = self._keys.scope_of_store(hashes)
             job = self.client.store
-        keys = [key for batch in batches for key in batch.pool.keys(scope.prefix, batch.hashes)]
+        keys = [key for batch in batches for key in batch.pool.keys(self.client, scope, batch.hashes)]
         blocks = [block for batch in batches for block in batch.blocks]
-        ok = iter(job(keys, blocks, group=scope.group).wait().ok if keys else ())
+        ok = iter(job(keys, blocks).wait().ok if keys else ())
         results = []
         for batch in batches:
             results.append([all(list(islice(ok, batch.pool.blocks_per_page))) for _ in batch.hashes])

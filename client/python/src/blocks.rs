@@ -5,7 +5,8 @@
 //! that a cancellation can wait for them.
 
 use crate::{
-    arguments::{Settings, seconds, with_key_bytes},
+    arguments::{Settings, seconds},
+    block_keys::{BlockKey, GroupName, JobKeys, KeyFormat},
     call::Call,
     failure::Exception,
     loans::{Loans, Registry, check_disjoint},
@@ -16,7 +17,7 @@ use crate::{
 use pyo3::prelude::*;
 use quarry_client::{
     Buffer,
-    blocks::{self, BlockClient, BlockKey, Group, PART_BYTES, check_block},
+    blocks::{self, BlockClient, PART_BYTES, check_block},
 };
 use std::sync::Arc;
 
@@ -27,14 +28,16 @@ pub(crate) fn open_blocks(
     budget: f64,
     lock_ttl: f64,
     lease_hits: bool,
+    group_in_keys: bool,
 ) -> PyResult<Call> {
     let (cluster, mut options) = settings.load()?.for_blocks(namespace);
     options.budget = seconds("budget", budget)?;
     options.lock_ttl = seconds("lock_ttl", lock_ttl)?;
     options.lease_hits = lease_hits;
+    let format = KeyFormat::new(group_in_keys);
     Call::new(None, async move {
         let client = BlockClient::connect(cluster, options).await?;
-        Ok(Blocks(ProcessLocal::new(Shared { client, registry: Arc::default() })))
+        Ok(Blocks(ProcessLocal::new(Shared { client, registry: Arc::default(), format })))
     })
 }
 
@@ -45,6 +48,7 @@ pub(crate) struct Blocks(ProcessLocal<Shared>);
 struct Shared {
     client: BlockClient,
     registry: Arc<Registry>,
+    format: KeyFormat,
 }
 
 impl Shared {
@@ -90,19 +94,30 @@ impl Blocks {
         })
     }
 
+    fn keys(
+        &self,
+        prefix: &Bound<'_, PyAny>,
+        names: Vec<Bound<'_, PyAny>>,
+        group: Option<GroupName>,
+    ) -> PyResult<Vec<BlockKey>> {
+        self.0.get()?.format.hash(prefix, &names, group)
+    }
+
     fn lookup(&self, keys: Vec<Bound<'_, PyAny>>, group: Option<GroupName>) -> PyResult<Call> {
-        let client = self.0.get()?.client.clone();
-        let keys = block_keys(&keys)?;
-        Call::new(None, async move { Ok(Outcome::from(client.lookup(&keys, group.map(|it| it.0)).await)) })
+        let Shared { client, format, .. } = self.0.get()?.clone();
+        let JobKeys { keys, group } = format.job(&keys, group)?;
+        Call::new(None, async move { Ok(Outcome::from(client.lookup(&keys, group).await)) })
     }
 
     fn unlock(&self, keys: Vec<Bound<'_, PyAny>>) -> PyResult<()> {
-        self.0.get()?.client.unlock(&block_keys(&keys)?);
+        let Shared { client, format, .. } = self.0.get()?;
+        client.unlock(&format.keys(&keys)?);
         Ok(())
     }
 
     fn touch(&self, keys: Vec<Bound<'_, PyAny>>) -> PyResult<()> {
-        self.0.get()?.client.touch(&block_keys(&keys)?);
+        let Shared { client, format, .. } = self.0.get()?;
+        client.touch(&format.keys(&keys)?);
         Ok(())
     }
 
@@ -113,9 +128,10 @@ impl Blocks {
         group: Option<GroupName>,
     ) -> PyResult<Call> {
         let shared = self.0.get()?.clone();
-        let (keys, blocks) = blocks(&keys, &buffers, Exported::writable)?;
+        let JobKeys { keys, group } = shared.format.job(&keys, group)?;
+        let blocks = blocks(keys.len(), &buffers, Exported::writable)?;
         check_disjoint(blocks.iter().flatten())?;
-        let load = shared.client.load(&keys, group.map(|it| it.0));
+        let load = shared.client.load(&keys, group);
         let loans = Loans::default();
         Call::lending(loans.clone(), None, async move {
             shared.pin().await;
@@ -134,13 +150,14 @@ impl Blocks {
         group: Option<GroupName>,
     ) -> PyResult<Call> {
         let shared = self.0.get()?.clone();
-        let (keys, blocks) = blocks(&keys, &buffers, Exported::readable)?;
+        let JobKeys { keys, group } = shared.format.job(&keys, group)?;
+        let blocks = blocks(keys.len(), &buffers, Exported::readable)?;
         let loans = Loans::default();
         Call::lending(loans.clone(), None, async move {
             shared.pin().await;
             let lend = |block: Vec<Exported>| block.into_iter().map(|buffer| loans.source(buffer)).collect();
             let blocks = keys.into_iter().zip(blocks.into_iter().map(lend)).collect();
-            Ok(Outcome::from(shared.client.store(blocks, group.map(|it| it.0)).await))
+            Ok(Outcome::from(shared.client.store(blocks, group).await))
         })
     }
 
@@ -167,7 +184,7 @@ impl Blocks {
     fn close(&self) -> PyResult<Call> {
         let shared = self.0.get().ok().cloned();
         Call::new(None, async move {
-            if let Some(Shared { client, registry }) = shared {
+            if let Some(Shared { client, registry, .. }) = shared {
                 client.close().await;
                 registry.clear();
             }
@@ -176,33 +193,19 @@ impl Blocks {
     }
 }
 
-struct GroupName(Group);
-
-impl FromPyObject<'_, '_> for GroupName {
-    type Error = PyErr;
-
-    fn extract(name: Borrowed<'_, '_, PyAny>) -> PyResult<Self> {
-        with_key_bytes(&name, |bytes| Self(Group::new(bytes)))
-    }
-}
-
-fn block_keys(keys: &[Bound<'_, PyAny>]) -> PyResult<Vec<BlockKey>> {
-    keys.iter().map(|key| with_key_bytes(key, |bytes| BlockKey::new(bytes))).collect()
-}
-
 /// Checks the arguments of a load or store, so that a caller's mistake raises an error instead of missing.
 fn blocks(
-    keys: &[Bound<'_, PyAny>],
+    key_count: usize,
     buffers: &[Vec<Bound<'_, PyAny>>],
     export: fn(&Bound<'_, PyAny>) -> PyResult<Exported>,
-) -> PyResult<(Vec<BlockKey>, Vec<Vec<Exported>>)> {
-    if keys.len() != buffers.len() {
-        return Err(Exception::invalid(format!("{} keys, but {} blocks", keys.len(), buffers.len())).into());
+) -> PyResult<Vec<Vec<Exported>>> {
+    if key_count != buffers.len() {
+        return Err(Exception::invalid(format!("{key_count} keys, but {} blocks", buffers.len())).into());
     }
     let block = |buffers: &Vec<Bound<'_, PyAny>>| {
         let exported = buffers.iter().map(export).collect::<PyResult<Vec<_>>>()?;
         check_block(exported.iter().map(Exported::len)).map_err(Exception::from)?;
         Ok(exported)
     };
-    Ok((block_keys(keys)?, buffers.iter().map(block).collect::<PyResult<_>>()?))
+    buffers.iter().map(block).collect()
 }

@@ -7,11 +7,12 @@
 //! | --- | --- |
 //! | operations | `client`, `namespace`, `pin`, `objects`, and `blocks` for inference engines |
 //! | execution | `connection`, `call`, `queue`, `process` |
-//! | data | `memory`, `loans`, `value`, `arguments`, `failure` |
+//! | data | `memory`, `loans`, `value`, `arguments`, `block_keys`, `failure` |
 //! | observation | `logs`, `stats` |
 #![expect(unsafe_code, reason = "the module shares memory with Python")]
 
 mod arguments;
+mod block_keys;
 mod blocks;
 mod call;
 mod client;
@@ -33,6 +34,7 @@ mod value;
 mod _native {
     #[pymodule_export]
     use crate::{
+        block_keys::BlockKey,
         blocks::{Blocks, open_blocks},
         call::Call,
         client::{Client, connect},

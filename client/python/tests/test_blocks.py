@@ -166,6 +166,7 @@ def test_wrong_settings_are_refused_at_the_start(cluster: LocalCluster, namespac
     for wrong, cause in [
         ({"budget": "1s"}, "budget"),
         ({"lease_hits": "maybe"}, "true or false"),
+        ({"key_format": 3}, "must be 1 or 2"),
         ({"budgit": 1}, "budgit"),
         ({"namespace": "nope"}, "nope"),
         ({"zone": "z" * 65}, "zone must be a label of at most 64 bytes"),

@@ -21,7 +21,7 @@ Lengths: TypeAlias = list[int | QuarryError | None]
 """For each key of a read: the length of its value, its error, or `None` if the key does not exist."""
 
 
-def key_list(keys: Iterable[Key]) -> list[Key]:
+def key_list(keys: Iterable[T]) -> list[T]:
     # A string is iterable too, and would become one key per character.
     if isinstance(keys, str | bytes):
         raise TypeError("expected a list of keys, not a single key")

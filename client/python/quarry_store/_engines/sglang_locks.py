@@ -13,7 +13,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import TypeAlias
 
-from ..blocks import BlockClient
+from ..blocks import BlockClient, BlockKey
 
 Page: TypeAlias = tuple[str, str]
 """The name of a pool and the hash of a page."""
@@ -23,7 +23,7 @@ Page: TypeAlias = tuple[str, str]
 class _Hit:
     hashes: Sequence[str]
     """SGLang's list of the pages that it has looked up."""
-    keys: dict[Page, list[str]]
+    keys: dict[Page, list[BlockKey]]
     """The blocks that are still locked."""
     last_transfers: set[int]
     """The IDs of the transfers that SGLang loads after all other pages, and has not yet loaded."""
@@ -50,7 +50,7 @@ class Locks:
     def hold(
         self,
         hashes: Sequence[str],
-        keys: dict[Page, list[str]],
+        keys: dict[Page, list[BlockKey]],
         transfers: Sequence[object],
         last_transfers: Iterable[object],
     ) -> None:

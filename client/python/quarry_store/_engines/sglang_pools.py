@@ -11,6 +11,7 @@ different numbers of ranks cut their pages into the same shares, and so can use 
 import json
 import logging
 from collections.abc import Iterator, Sequence
+from itertools import chain
 from typing import Any
 
 import torch
@@ -18,9 +19,10 @@ from sglang.srt.mem_cache.hicache_storage import HiCacheStorageConfig, PoolName
 from sglang.srt.mem_cache.pool_host import HostKVCache
 from sglang.srt.mem_cache.pool_host.mha import MHATokenToKVPoolHost
 
-from ..blocks import memory_at
+from ..blocks import BlockClient, BlockKey, memory_at
 from ..errors import ConfigurationError
 from .sglang_compat import SGLANG, buffers_of, is_rank_replicated, is_stored_by_every_rank
+from .sglang_keys import Scope
 
 # How a pool says that it lacks a call, in its layout or on this rank.
 _UNSUPPORTED = (AssertionError, AttributeError, NotImplementedError, RuntimeError, TypeError, ValueError)
@@ -44,9 +46,10 @@ class Pool:
             for share, block in zip(shares, first_page, strict=True)
         ]
 
-    def keys(self, prefix: str, hashes: Sequence[str]) -> list[str]:
+    def keys(self, client: BlockClient, scope: Scope, hashes: Sequence[str]) -> list[BlockKey]:
         """Returns the keys of the pages' blocks, in the order of `blocks`."""
-        return [prefix + label + page for page in hashes for label in self._labels]
+        by_share = [client.keys(scope.prefix + label, hashes, group=scope.group) for label in self._labels]
+        return list(chain.from_iterable(zip(*by_share, strict=True)))
 
     def buffers(self) -> list[torch.Tensor]:
         """The memory in which the blocks lie."""

@@ -178,10 +178,11 @@ def test_a_key_without_a_serde_keeps_its_released_form(
     start: Start, cluster: LocalCluster, namespace: Namespace
 ) -> None:
     [key] = row(1).keys
-    assert start(salt="1").store(row(1))
+    assert start(salt="1", key_format=None).store(row(1))
     released = f'["lmcache", "qwen", 0, 0, "torch.bfloat16[2, 2, 256, 64]", "", "{key.chunk_hash.hex()}", "1"]'
     with BlockClient(cluster.file, namespace.name, budget=60) as blocks:
         assert blocks.lookup([released]).wait().ok == [True]
+    assert start(salt="1").fetch(row(1)) == [0]
 
 
 def test_a_field_that_a_newer_release_adds_to_its_keys_separates_chunks(start: Start) -> None:

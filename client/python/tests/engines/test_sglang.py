@@ -22,7 +22,7 @@ from quarry_store.errors import ConfigurationError
 from quarry_store.sglang import QuarryStorage
 from sglang_engine import CONFIG, Engine, Start, starter
 from sglang_models import IS_OLD, PAGE
-from support import damage, eventually, frozen, nodes
+from support import damage, eventually, frozen, nodes, released_head
 
 YARN = {"rope_type": "yarn", "factor": 4.0, "original_max_position_embeddings": 512, "rope_theta": 10000.0}
 DYNAMIC = {"rope_parameters": {"rope_type": "dynamic", "factor": 2.0, "rope_theta": 10000.0}}
@@ -50,6 +50,21 @@ def test_a_second_instance_loads_the_pages_of_the_first(start: Start, model: str
     assert reader.lookup() == len(pages) == 6
     assert reader.load() == pages
     assert reader.storage.client.locked == 0
+
+
+def test_a_released_configuration_keeps_its_keys_and_format_2_stores_one_value_per_page(
+    start: Start, namespace: Namespace
+) -> None:
+    assert len(start().store()) == len(list(namespace.list())) == 6
+
+    writer, reader = (start(settings={"key_format": None}) for _ in range(2))
+    assert reader.storage.batch_exists(reader.keys) == 0
+    pages = writer.store()
+    [label] = writer.storage._pools["kv"]._labels
+    prefix = writer.storage._keys.scope().prefix + label
+    assert all(namespace.exists(released_head((prefix + page).encode())) for page in writer.keys)
+    assert reader.lookup() == 6
+    assert reader.load() == pages
 
 
 def test_a_hit_of_several_batches_is_not_shortened(start: Start) -> None:

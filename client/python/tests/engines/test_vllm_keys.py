@@ -17,6 +17,7 @@ from quarry_store._engines import vllm_keys
 from quarry_store._engines.vllm_compat import ReqContext
 from quarry_store._engines.vllm_keys import HOOKS
 from quarry_store.errors import ConfigurationError
+from support import released_head
 from vllm_rig import (
     CHUNK_TOKENS,
     Adjust,
@@ -242,15 +243,16 @@ def test_a_setting_of_the_wrong_type_is_refused(start: Start, settings: dict[str
         start(**settings)
 
 
-def test_an_engine_without_updates_keeps_the_keys_of_release_0_3(start: Start) -> None:
+def test_an_engine_without_updates_keeps_the_keys_of_release_0_3(start: Start, namespace: Namespace) -> None:
     released = b"vllm/" + bytes.fromhex("5f6ec25068f413275a1c09bb8a5f92baadbab1610fc5f273d5133d50be5ba105")
     # The real description depends on the releases of vLLM and Transformers.
     with patch("quarry_store.vllm.identity", return_value={"model": "a"}):
-        engine = start()
+        engine, documented = start(key_format=None), start()
     engine.core.collective_rpc("notify_kv_cache_ready")
     engine.reset()
     engine.run()
-    assert engine.tier.client.lookup([released + key for key in engine.stored]).wait().ok == [True] * 4
+    assert [namespace.exists(released_head(released + key)) for key in engine.stored] == [True] * 4
+    assert documented.run() == 0
 
 
 def test_pythonhashseed_must_be_equal_or_unset_even_with_sha256(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
