@@ -85,7 +85,9 @@ class Engine(Client):
     def connect(self, placement: Placement) -> None:
         from quarry_store.blocks import BlockClient
 
-        self.blocks = BlockClient(CLUSTER_FILE, credentials=CREDENTIALS, budget=self.options.budget, lease_hits=True)
+        self.blocks = BlockClient(
+            CLUSTER_FILE, credentials=CREDENTIALS, budget=self.options.budget, lease_hits=True, key_format=2
+        )
 
     def call(self, verb: Verb, keys: list[str], size: int) -> Outcome:
         rows = self.rows(len(keys), size)
