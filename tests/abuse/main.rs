@@ -20,6 +20,7 @@ mod replies;
 mod requests;
 mod restarts;
 mod rotations;
+mod runs;
 mod slow_readers;
 mod stopped;
 mod streams;

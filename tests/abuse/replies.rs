@@ -31,7 +31,7 @@ const BYTES: usize = 3_000;
 const RECLAIM_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Starts one meta node and two data nodes, each behind a relay.
-async fn relayed() -> (TestCluster, Relays) {
+pub(crate) async fn relayed() -> (TestCluster, Relays) {
     let mut relays = Relays::reserve(3).await;
     let small = |spec: &mut quarry_tests::LocalSpec| {
         spec.metas = 1;
@@ -223,7 +223,7 @@ async fn puts_with_lost_replies_apply_once_and_leak_no_memory() {
 }
 
 /// Collects panics outside test code, which detached client tasks would otherwise hide.
-fn watch_panics() -> Arc<Mutex<Vec<String>>> {
+pub(crate) fn watch_panics() -> Arc<Mutex<Vec<String>>> {
     let seen = Arc::<Mutex<Vec<String>>>::default();
     let (kept, usual) = (Arc::clone(&seen), panic::take_hook());
     panic::set_hook(Box::new(move |info| {

@@ -536,9 +536,9 @@ async fn a_cluster_of_version_10_uploads_checkpoints_through_a_rollback_and_its_
 
 #[tokio::test]
 #[ignore = "needs the old release: cargo xtask upgrade"]
-async fn an_engine_that_leases_its_hits_keeps_them_while_meta_nodes_of_version_10_are_updated() {
-    for shards in [1, 8] {
-        let (installation, mut cluster) = Installation::start_sharded(Build::Tier, 3, shards).await;
+async fn an_engine_that_leases_its_hits_keeps_them_while_older_meta_nodes_are_updated() {
+    for (build, shards) in [(Build::Tier, 1), (Build::Tier, 8), (Build::V11, 1), (Build::V11, 8)] {
+        let (installation, mut cluster) = Installation::start_sharded(build, 3, shards).await;
         cluster.patient_client().await.create_namespace(NamespaceSpec::cache("kv")).await.unwrap();
         let mut options = BlockOptions::new("kv");
         options.budget = TIMEOUT;

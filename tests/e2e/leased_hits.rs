@@ -5,14 +5,14 @@
 use crate::blocks::{cache, connect, engine, hits, keys, load, store};
 use quarry_admin::scrape::Scrape;
 use quarry_client::{
-    Clock, Cluster, Options, PutItem, Version,
+    CallError, Clock, Cluster, GetError, Options, PutItem, Version,
     blocks::{BlockClient, BlockError, BlockOptions, Group},
 };
 use quarry_tests::{
     Signal, TestCluster,
     cluster::{SHARD, shared, small},
     seed::pattern,
-    soon,
+    soon, tools,
     wait::TIMEOUT,
 };
 use quarry_wire::manifest::{Manifest, PARTS_MAX};
@@ -128,6 +128,28 @@ async fn a_hit_takes_one_call_or_two_per_leader_and_neither_reads_nor_pins() {
         assert_eq!(reader.blocks.client().unwrap().stats().fabric_reads, 0);
         assert_eq!(hits(&load(&reader.blocks, 0..48, PARTS, Some(group())).await), 48);
     }
+}
+
+#[tokio::test]
+async fn a_leased_hit_is_not_read_once_its_signer_is_revoked() {
+    let cluster = TestCluster::start_small(1, 64 << 20).await;
+    let (writer, name) = engine(&cluster).await;
+    store(&writer, 0..2, PARTS, Some(group())).await;
+    let listed = cluster.raft_admin(&["certificate", "list"]).await.expect_success();
+    let holder = listed["certificates"].as_array().unwrap().iter().find(|it| it["role"] == "datanode").unwrap();
+    let [root, list] = ["root.key", "revoked.toml"].map(|file| cluster.dir().join(file).display().to_string());
+    let serial = holder["serial"].to_string();
+    assert!(tools::run("quarry", &["keys", "revoke", "--root", &root, "--list", &list, &serial]).await.succeeded());
+
+    let reader = Engine::start(&cluster, &name).await;
+    // This load makes the client remember the signature as valid.
+    assert_eq!(hits(&load(&reader.blocks, 0..2, PARTS, Some(group())).await), 2);
+    reader.lease(0..1, 1).await;
+    before_the_pin(async || assert!(cluster.raft_admin(&["revocation", "apply", &list]).await.succeeded()));
+    assert_eq!(reader.blocks.lookup(&keys(1..2), Some(group())).await.ok, [false]);
+    let loaded = load(&reader.blocks, 0..1, PARTS, Some(group())).await;
+    let is_untrusted = matches!(loaded.error, Some(BlockError::Get(GetError::Call(CallError::Untrusted { .. }))));
+    assert!(loaded.ok == [false] && is_untrusted, "{loaded:?}");
 }
 
 #[tokio::test]
