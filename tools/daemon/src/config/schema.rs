@@ -249,8 +249,9 @@ impl Default for DataMembershipSection {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MemorySection {
-    /// Size of each of its regions, such as `["16GiB", "8GiB"]`.
-    #[serde(deserialize_with = "super::units::sizes")]
+    /// Its memory, such as `"256GiB"`, or the size of each region, such as `["16GiB", "8GiB"]`. A size above 16 GiB is
+    /// rounded down to a multiple of 64 MiB, and divided into regions. A node has at most 64 regions.
+    #[serde(deserialize_with = "super::units::regions")]
     pub region_bytes: Vec<u64>,
     /// Prefaults all memory at startup, which avoids later page faults and exposes a shortage immediately.
     #[serde(default = "yes")]

@@ -222,7 +222,7 @@ fn journal_and_repair_settings_take_units_from_every_source() {
 fn invalid_journal_and_repair_settings_are_refused_by_key() {
     in_jail(|jail| {
         for (key, values) in [
-            ("journal.size", &["0", "64", "-1", "1.5GiB", "64GB", "1GiB/s", "1025TiB", "true", ""][..]),
+            ("journal.size", &["0", "64", "-1", "1,5GiB", "64GB", "1GiB/s", "1025TiB", "true", ""][..]),
             ("journal.scrub_rate", &["8", "fast"]),
             ("journal.bytes", &["1GiB"]),
             ("metadata.budget", &["0", "64", "half"]),
@@ -281,6 +281,7 @@ fn a_setting_of_the_disk_tier_in_another_spelling_is_refused_with_an_example() {
     in_jail(|jail| {
         for (line, key, example) in [
             ("writes_per_day = '1,5'", "cache.writes_per_day", "0.5"),
+            ("drain_timeout = \"2h\"", "cache.drain_timeout", "at most 1h"),
             ("stop_timeout = 30", "cache.stop_timeout", "30s"),
         ] {
             let error = data_with(jail, &format!("[cache]\nsize = '1GiB'\n{line}"), &[]).unwrap_err().to_string();
@@ -445,6 +446,15 @@ fn regions_lanes_and_heartbeats_outside_the_limits_are_refused() {
         flags.set("memory.region_bytes=[1048576, 2097152]").unwrap();
         let config = load::<DataNodeFile>(&path, &flags).unwrap();
         assert_eq!(config.memory.region_bytes, [1 << 20, 2 << 20]);
+        for (size, regions) in [
+            ("1048576", vec![1 << 20]),
+            ("1TiB", vec![16 << 30; 64]),
+            ("[24GiB, 1.5GiB]", vec![16 << 30, 8 << 30, 1536 << 20]),
+            ("16.51GiB", vec![(15 << 30) + (512 << 20), 1 << 30]),
+        ] {
+            flags.set(&format!("memory.region_bytes={size}")).unwrap();
+            assert_eq!(load::<DataNodeFile>(&path, &flags).unwrap().memory.region_bytes, regions, "{size}");
+        }
         for invalid in [
             "memory.region_bytes=[]",
             "memory.region_bytes=[1048577]",

@@ -19,7 +19,7 @@ The [list of hosts](hosts.md) takes the same settings. `deploy/systemd` has two 
   as the setting's type, without surrounding spaces or double quotes.
 - Unknown keys are refused in every source.
 - Relative paths in the file, the environment and `--set` start at the file's folder, and those in other flags at the working directory.
-- In `[memory]`, `[cache]`, `[journal]`, `[metadata]`, `[origin]` and `[repair]`, a size is a whole number of bytes, KiB, MiB, GiB or TiB.
+- In `[memory]`, `[cache]`, `[journal]`, `[metadata]`, `[origin]` and `[repair]`, a size is a number of bytes, KiB, MiB, GiB or TiB, such as `1.5TiB`.
 - `tls.mode` is `mutual` or `off`.
 - The ranges hold while the other settings have their defaults. `raft.election_ms_min` must exceed two heartbeats and be
   below `raft.election_ms_max`. Use the same value on all meta nodes, because the leader lease depends on it.";
@@ -55,6 +55,7 @@ fn daemon_defaults() -> BTreeMap<&'static str, String> {
         ("cache.folder", "unset".to_owned()),
         ("cache.writes_per_day", format!("`{}`", tier.writes_per_day)),
         ("cache.stop_timeout", span(tier.stop_timeout)),
+        ("cache.drain_timeout", span(std::time::Duration::ZERO)),
         ("cache.memory_only", format!("`{:?}`", tier.memory_only)),
         ("journal.size", format!("`\"{}\"`", size(journal.capacity_bytes))),
         ("journal.scrub_rate", format!("`\"{}/s\"`", size(journal.scrub_bytes_per_second))),
