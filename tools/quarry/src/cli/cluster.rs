@@ -5,9 +5,13 @@ use clap::{Args, Subcommand};
 use quarry_meta::SHARDS_MAX;
 use std::path::PathBuf;
 
+/// The keys of all data nodes must fit into one Secret, which holds 1 MiB.
+const DATA_PODS_MAX: i64 = 500;
+
 #[derive(Subcommand, Debug)]
 pub(crate) enum ClusterCommand {
-    /// Turn a list of hosts into a folder per node, with its keys and configuration. Existing files stay as they are.
+    /// Turn a list of hosts into a folder per node, with its keys and configuration, or make the Secrets for Kubernetes.
+    /// Existing keys stay as they are.
     Files(FilesArgs),
     /// Install a node's folder on this host, and start the node under systemd. Run it as root.
     Install(InstallArgs),
@@ -19,9 +23,9 @@ pub(crate) enum ClusterCommand {
 #[derive(Args, Debug)]
 pub(crate) struct FilesArgs {
     /// The list of hosts: a TOML file with a table of nodes, such as meta-1 = "192.0.2.1".
-    #[arg(value_name = "LIST")]
-    pub(crate) list: PathBuf,
-    /// The folder of the cluster's files; by default, cluster beside the list.
+    #[arg(value_name = "LIST", required_unless_present = "kubernetes", conflicts_with = "PodArgs")]
+    pub(crate) list: Option<PathBuf>,
+    /// The folder of the cluster's files; by default, cluster beside the list, or else in the working directory.
     #[arg(long, value_name = "DIR")]
     pub(crate) out: Option<PathBuf>,
     /// The root key, if it is not root.key in that folder.
@@ -38,6 +42,31 @@ pub(crate) struct FilesArgs {
     pub(crate) dry_run: bool,
     #[command(flatten)]
     pub(crate) lasting: ValidityArgs,
+    #[command(flatten)]
+    pub(crate) pods: PodArgs,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct PodArgs {
+    /// Make Secrets for pods, without a list. Name the Kubernetes namespace only the first time: the folder remembers
+    /// it, and the options below.
+    #[arg(long, value_name = "NAMESPACE")]
+    pub(crate) kubernetes: Option<Option<String>>,
+    /// The number of meta node pods; 3 in a new cluster.
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=9))]
+    pub(crate) meta_nodes: Option<u16>,
+    /// The number of data node pods; 3 in a new cluster. An added pod always gets a new node number.
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=DATA_PODS_MAX))]
+    pub(crate) data_nodes: Option<u16>,
+    /// The permanent number of shards of a cluster in Kubernetes; 1 in a new cluster.
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=i64::from(SHARDS_MAX)))]
+    pub(crate) shards: Option<u32>,
+    /// Add a Kubernetes namespace whose pods may read and write; may be repeated.
+    #[arg(long = "client-namespace", value_name = "NAMESPACE", value_delimiter = ',')]
+    pub(crate) client_namespaces: Vec<String>,
+    /// Give a pod that has lost its volume a new node number and new keys; may be repeated.
+    #[arg(long, value_name = "POD")]
+    pub(crate) replace: Vec<String>,
 }
 
 #[derive(Args, Debug)]

@@ -17,7 +17,7 @@ mod urls;
 mod values;
 
 pub(crate) use checkpoints::{CheckpointCommand, CheckpointLsArgs, PruneArgs};
-pub(crate) use cluster::{ClusterCommand, ClusterKeysArgs, FilesArgs, InstallArgs};
+pub(crate) use cluster::{ClusterCommand, ClusterKeysArgs, FilesArgs, InstallArgs, PodArgs};
 pub(crate) use command::{Cli, Command, TopArgs};
 use common::hold;
 pub(crate) use common::{Connect, InNamespace};

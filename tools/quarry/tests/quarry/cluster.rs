@@ -28,7 +28,7 @@ fn make(dir: &Path, list: &str, flags: &[&str]) -> Output {
 }
 
 /// The text of all files below `dir`, by their relative paths.
-fn contents(dir: &Path) -> BTreeMap<String, String> {
+pub(crate) fn contents(dir: &Path) -> BTreeMap<String, String> {
     let mut files = BTreeMap::new();
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         let name = entry.file_name().into_string().unwrap();
@@ -102,14 +102,21 @@ fn a_mistake_in_the_list_is_named_before_anything_is_written() {
         ("data-102 = '192.0.2.1:7502'", "both use port 7600"),
         ("meta-4 = '192.0.2.9:80'", "a port from 1024 on"),
         ("data-102 = { address = '192.0.2.1:7502', fabric.ports = '8000-8400' }", "a cache.folder of its own"),
-        ("data-102 = { address = '192.0.2.9', memory.region_bytes = '1GiB' }", "a list of sizes"),
+        ("data-102 = { address = '192.0.2.9', memory.region_bytes = '1GB' }", "a size such as"),
+        ("meta-4 = '192.0.2.l'", "a letter in place of a digit"),
+        ("meta-4 = '192.O.2.9:7400'", "a letter in place of a digit"),
+        ("meta-4 = '224.0.0.1'", "cannot connect"),
+        ("meta-4 = 192.0.2.9", "line 12: this value needs straight quotes: write \"192.0.2.9\""),
+        ("meta-4 = b.example:7400 # new", "write \"b.example:7400\""),
+        ("meta-4 = “192.0.2.9”", "write \"192.0.2.9\""),
+        ("data-102 = { address = '192.0.2.9', memory.region_bytes = [1.5GiB] }", "write \"1.5GiB\""),
         ("meta-4 = 'localhost'", "loopback"),
         ("data-102 = 'b.example'", "fabric.bind"),
         ("data-0 = '192.0.2.9'", "1 or more"),
         ("node-7 = '192.0.2.9'", "meta-NUMBER or data-NUMBER"),
         ("data-102 = { host = '192.0.2.9' }", "address ="),
         ("data-102 = { address = '192.0.2.9', journal.sise = 1 }", "data-102: unknown key journal.sise"),
-        ("data-102 = { address = '192.0.2.9', memory.region_bytes = ['64GiB'] }", "to 16 GiB each"),
+        ("data-102 = { address = '192.0.2.9', memory.region_bytes = ['2TiB'] }", "at most 1024 GiB"),
         ("data-102 = { address = '192.0.2.9', node.data_dir = '/x' }", "cannot set node.data_dir"),
         ("meta-4 = { address = '192.0.2.9', raft.shards = 2 }", "under [meta]"),
     ] {
@@ -117,6 +124,67 @@ fn a_mistake_in_the_list_is_named_before_anything_is_written() {
         assert!(code(&output) == 1 && text(&output.stderr).contains(cause), "{line}: {}", text(&output.stderr));
         assert!(!dir.path().join("cluster").exists(), "{line}");
     }
+}
+
+#[test]
+fn a_list_that_may_be_meant_is_accepted_with_a_warning() {
+    let dir = tempfile::tempdir().unwrap();
+    let warnings = |shared: &str, second: &str| {
+        let list = format!(
+            "[data]\nmemory.region_bytes = '256GiB'\njournal.size = '1.5TiB'\n{shared}\n\
+             [nodes]\nmeta-1 = 'a'\ndata-101 = '192.0.2.1'\ndata-102 = {{ address = '192.0.2.2', {second}"
+        );
+        let output = make(dir.path(), &list, &["--dry-run"]);
+        assert_eq!(code(&output), 0, "{}", text(&output.stderr));
+        text(&output.stderr)
+    };
+    assert_eq!(warnings("labels.zone = 'r-1-11'\nnode.listen = '[::]:7500'", "labels.zone = 'r-11-1' }"), "");
+    for (shared, second, cause) in [
+        ("", "node.listen = '0.0.0.0:7510' }", "but others connect to 192.0.2.2:7500"),
+        ("", "node.listen = '127.0.0.1:7500' }", "but others connect to 192.0.2.2:7500"),
+        ("labels.zone = 'rack-1'", "labels.zone = 'Rack-1' }", "two failure domains"),
+        ("labels.zone = 'rack-1'", "labels.zone = 'rack-1 ' }", "two failure domains"),
+        ("labels.host = 'gpu1'", "labels.host = 'gpu 01' }", "two failure domains"),
+        ("", "labels.zone = 'rack-1' }", "data-101 has none"),
+        ("labels.host = 'gpu'", "}", "their hosts count as one"),
+        ("", "}\ndata-103 = { address = '192.0.2.2:7510', labels.host = 'b' }", "share a host but not their labels"),
+        ("fabric.bind = '192.0.2.1'", "}", "fabric.bind of both"),
+        ("fabric.rails = ['192.0.2.1']", "}", "fabric.rails of both"),
+        ("admin.listen = '192.0.2.1:7501'", "}", "admin.listen of both"),
+        ("", "}\nmeta-2 = 'A.:7410'\nmeta-3 = 'b'", "2 of 3 meta nodes are on a,"),
+        ("", "}\nmeta-2 = '192.0.2.x'\nmeta-3 = '192.0.2.3.example'", "mistyped IP address"),
+    ] {
+        let found = warnings(shared, second);
+        assert!(found.contains(cause) && found.lines().count() == 1, "{shared} {second}: {found}");
+    }
+}
+
+#[test]
+fn a_command_for_an_existing_cluster_notices_that_its_folder_is_missing() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    let renewal = make(dir, LIST, &["--renew"]);
+    assert!(code(&renewal) != 0 && text(&renewal.stderr).contains("holds no cluster"));
+    assert!(!dir.join("cluster").exists());
+    assert!(text(&make(dir, LIST, &["--update"]).stderr).contains("this is a new one"));
+
+    // The root key alone is enough for credentials that the cluster accepts.
+    let renewal = make(dir, LIST, &["--renew", "--root", "cluster/root.key", "--out", "other"]);
+    assert!(code(&renewal) == 0 && text(&renewal.stderr).contains("new signing keys"));
+}
+
+#[test]
+fn only_new_clusters_drain_on_stop_by_default() {
+    const SETTING: &str = "drain_timeout = \"4m\"\n";
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    changed_by(dir, LIST, &[]);
+    let config = &contents(dir)["cluster/data-101/config.toml"];
+    assert!(config.contains(SETTING), "{config}");
+
+    fs::write(dir.join("cluster/data-101/config.toml"), config.replace(SETTING, "")).unwrap();
+    changed_by(dir, &format!("{LIST}data-102 = '192.0.2.2'"), &["--update"]);
+    assert!(contents(dir).values().all(|text| !text.contains(SETTING)));
 }
 
 #[test]

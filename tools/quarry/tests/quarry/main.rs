@@ -4,6 +4,7 @@
 mod bench;
 mod browser;
 mod cluster;
+mod cluster_secrets;
 mod commands;
 mod completions;
 mod demo;

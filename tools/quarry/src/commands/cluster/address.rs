@@ -24,8 +24,13 @@ impl Address {
             return Err(format!("the address {text:?} must be HOST:PORT, with a port from 1 to 65535"));
         };
         match parse_ip(host) {
-            Some(ip) if ip.is_unspecified() => Err(format!("others cannot connect to {ip}: name the node's host")),
+            Some(ip) if ip.is_unspecified() || ip.is_multicast() || ip == Ipv4Addr::BROADCAST => {
+                Err(format!("others cannot connect to {ip}: name the node's host"))
+            }
             Some(ip) => Ok(Self { host: ip.to_string(), port }),
+            None if has_letter_for_digit(host) => {
+                Err(format!("the IP address {host:?} has a letter in place of a digit"))
+            }
             None if is_host_name(host) => Ok(Self { host: host.to_ascii_lowercase(), port }),
             None => Err(format!("{host:?} is neither a host name nor an IP address")),
         }
@@ -34,6 +39,13 @@ impl Address {
     /// `None` if the host has a name instead.
     pub(super) fn ip(&self) -> Option<IpAddr> {
         self.host.parse().ok()
+    }
+
+    /// Whether the host is a valid name that is probably meant as an IP address, such as `192.0.2.x` or `192.0.2-1`.
+    pub(super) fn resembles_ip(&self) -> bool {
+        let labels: Vec<&str> = self.host.split('.').collect();
+        let numbers = labels.iter().filter(|label| label.starts_with(|letter: char| letter.is_ascii_digit())).count();
+        self.ip().is_none() && labels.len() <= 4 && numbers >= 3
     }
 
     pub(super) fn is_loopback(&self) -> bool {
@@ -63,6 +75,11 @@ impl fmt::Display for Address {
 fn parse_ip(text: &str) -> Option<IpAddr> {
     let bracketed = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
     bracketed.unwrap_or(text).parse().ok()
+}
+
+/// Whether `text` would be an IPv4 address with digits in place of the letters that look like them.
+fn has_letter_for_digit(text: &str) -> bool {
+    text.replace(['l', 'I'], "1").replace(['o', 'O'], "0").parse::<Ipv4Addr>().is_ok()
 }
 
 fn is_host_name(text: &str) -> bool {

@@ -88,6 +88,14 @@ impl Changes {
         Ok(true)
     }
 
+    /// The text that will be written to `path`, if any.
+    pub(super) fn new_text(&self, path: &Path) -> Option<&str> {
+        self.changes.iter().find_map(|change| match change {
+            Change::File { path: written, text, .. } if written == path => Some(text.as_str()),
+            Change::File { .. } | Change::Folder { .. } | Change::Run(_) => None,
+        })
+    }
+
     /// Runs a program with its arguments.
     pub(super) fn run(&mut self, words: &[&str]) {
         self.changes.push(Change::Run(words.iter().map(ToString::to_string).collect()));

@@ -5,25 +5,33 @@
 
 use super::{
     address::Address,
-    node::{CLUSTER_FILE, CONFIG_ROOT, DATA_ROOT, Node, check_together, parse_number},
+    node::{CLUSTER_FILE, CONFIG_ROOT, DATA_ROOT, Node, check_together, parse_name},
+    syntax,
+    warnings::{self, Location},
 };
 use crate::commands::keys::NODE_KEY;
 use quarry_daemon::config::{self, DataNodeFile, MetaFile};
 use quarry_datanode::PortRange;
-use quarry_keys::master_key::without_keys;
 use quarry_tools_common::member::Member;
 use quarry_wire::limits::LABEL_BYTES_MAX;
 use serde::Deserialize;
-use std::{collections::BTreeMap, net::SocketAddr, ops::RangeInclusive, path::Path};
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, SocketAddr},
+    ops::RangeInclusive,
+    path::Path,
+};
 use toml::{Table, Value, toml};
 
 /// The default ports. A node's admin port is the next one.
-const META_PORT: u16 = 7400;
+pub(super) const META_PORT: u16 = 7400;
 const DATA_PORT: u16 = 7500;
 /// The units give a node no right to listen on a lower port.
 const PORT_MIN: u16 = 1024;
 /// The settings on which the installation relies.
 const FIXED: [&str; 6] = ["version", "tls", "node.cluster", "node.key", "node.data_dir", "node.advertise"];
+/// How long a data node drains when it stops. This must fit into its unit's `TimeoutStopSec`.
+const DRAIN_TIMEOUT: &str = "4m";
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -35,23 +43,38 @@ struct ListFile {
     data: Table,
 }
 
+/// The settings that depend on the cluster's earlier files, unless the list has them.
+#[derive(Clone, Copy)]
+pub(super) struct Defaults {
+    pub(super) shards: u32,
+    pub(super) drains_on_stop: bool,
+}
+
 /// The nodes of a cluster, without mistakes.
 pub(super) struct List {
     pub(super) nodes: Vec<Node>,
     pub(super) shards: u32,
+    pub(super) warnings: Vec<String>,
 }
 
 impl List {
-    /// Reads the `text` of the file at `path`. The cluster has `default_shards` unless the list sets `raft.shards`.
-    pub(super) fn parse(text: &str, path: &Path, default_shards: u32) -> Result<Self, String> {
-        let file: ListFile = toml::from_str(text)
-            .map_err(|error| format!("{}: {}", path.display(), without_keys(error.to_string().trim_end())))?;
-        let mut list = Self { nodes: Vec::new(), shards: default_shards };
+    /// Reads the `bytes` of the file at `path`.
+    pub(super) fn parse(bytes: &[u8], path: &Path, defaults: Defaults) -> Result<Self, String> {
+        let mut file: ListFile = syntax::parse(bytes, path)?;
+        if defaults.drains_on_stop {
+            let mut shared = toml! { cache.drain_timeout = DRAIN_TIMEOUT };
+            merge(&mut shared, file.data);
+            file.data = shared;
+        }
+        let mut list = Self { nodes: Vec::new(), shards: defaults.shards, warnings: Vec::new() };
+        let mut locations = Vec::new();
         let mut entries = Vec::new();
         let mut ports = Vec::new();
         for (name, value) in &file.nodes {
             let entry = Entry::parse(name, value, &file).map_err(|why| format!("{name}: {why}"))?;
-            ports.extend(list.add(&entry, path).map_err(|why| format!("{name}: {why}"))?);
+            let (location, own_ports) = list.add(&entry, path).map_err(|why| format!("{name}: {why}"))?;
+            locations.push(location);
+            ports.extend(own_ports);
             entries.push(entry);
         }
         list.nodes.sort_by_key(|node| node.member);
@@ -59,21 +82,23 @@ impl List {
         check_loopback(&list.nodes)?;
         check_ports(&ports)?;
         check_cache_folders(&entries)?;
+        list.warnings = warnings::of(&locations);
         Ok(list)
     }
 
-    /// Checks the configuration of a node, and adds the node. Returns the ports on which it will listen.
-    fn add(&mut self, entry: &Entry, path: &Path) -> Result<Vec<Ports>, String> {
+    /// Checks the configuration of a node, and adds the node. Returns where it runs, and the ports that it takes.
+    fn add(&mut self, entry: &Entry, path: &Path) -> Result<(Location, Vec<Ports>), String> {
         let text = entry.config(self.shards).to_string();
         let member = entry.member;
         let address = entry.address.clone();
         let ports_of = |setting, range| Ports { member, host: address.host.clone(), setting, range };
         let mut ports = Vec::new();
-        let (node, admin) = match member {
+        let mut binds = Vec::new();
+        let (node, admin, labels) = match member {
             Member::Meta(_) => {
                 let file: MetaFile = config::parse(&text, path).map_err(|error| error.to_string())?;
                 self.shards = file.raft.shards;
-                (file.node, file.admin)
+                (file.node, file.admin, None)
             }
             Member::Data(_) => {
                 let file: DataNodeFile = config::parse(&text, path).map_err(|error| error.to_string())?;
@@ -86,17 +111,21 @@ impl List {
                 if let Some(range) = file.fabric.ports.as_deref().and_then(PortRange::parse) {
                     ports.push(ports_of("fabric.ports", range.ports()));
                 }
-                (file.node, file.admin)
+                binds.push(("fabric.bind", file.fabric.bind));
+                binds.extend(file.fabric.rails.iter().filter_map(|rail| rail_ip(rail)).map(|ip| ("fabric.rails", ip)));
+                (file.node, file.admin, Some(file.labels))
             }
         };
-        for (setting, port) in [("node.listen", node.listen.port()), ("admin.listen", admin.listen.port())] {
+        for (setting, socket) in [("node.listen", node.listen), ("admin.listen", admin.listen)] {
+            let port = socket.port();
             if port < PORT_MIN {
                 return Err(format!("{setting} needs a port from {PORT_MIN} on, found {port}"));
             }
             ports.push(ports_of(setting, port..=port));
+            binds.push((setting, socket.ip()));
         }
-        self.nodes.push(Node { member, address: Some(address), config: Some(text) });
-        Ok(ports)
+        self.nodes.push(Node { member, address: Some(address.clone()), config: Some(text) });
+        Ok((Location { member, address, listen: node.listen, binds, labels }, ports))
     }
 }
 
@@ -110,14 +139,10 @@ struct Entry {
 
 impl Entry {
     fn parse(name: &str, value: &Value, file: &ListFile) -> Result<Self, String> {
-        let (member, default_port, shared) = match name.split_once('-') {
-            Some(("meta", number)) => (Member::Meta(parse_number(number)?), META_PORT, &file.meta),
-            Some(("data", number)) => (Member::Data(parse_number(number)?), DATA_PORT, &file.data),
-            _ => {
-                return Err(
-                    "a node's name must be meta-NUMBER or data-NUMBER; settings go under [meta] or [data]".to_owned()
-                );
-            }
+        let member = parse_name(name)?;
+        let (default_port, shared) = match member {
+            Member::Meta(_) => (META_PORT, &file.meta),
+            Member::Data(_) => (DATA_PORT, &file.data),
         };
         let mut own = value.as_table().cloned().unwrap_or_default();
         let Value::String(address) = own.remove("address").unwrap_or_else(|| value.clone()) else {
@@ -132,7 +157,7 @@ impl Entry {
             return Err(format!("the list cannot set {key}, because the installation relies on its value"));
         }
         if matches!(member, Member::Data(_)) && !settings.contains_key("memory") {
-            return Err("its memory is not set: add memory.region_bytes = [\"16GiB\"] under [data]".to_owned());
+            return Err("its memory is not set: add memory.region_bytes = \"16GiB\" under [data]".to_owned());
         }
         Ok(Self { member, address: Address::parse(&address, Some(default_port))?, settings })
     }
@@ -167,6 +192,17 @@ impl Entry {
         merge(&mut config, settings.clone());
         config
     }
+}
+
+/// Whether the text of a data node's configuration has a timeout for the drain at its stop.
+pub(super) fn sets_stop_drain(config: &str) -> bool {
+    config.parse::<Table>().is_ok_and(|settings| is_set(&settings, "cache.drain_timeout"))
+}
+
+/// `None` if the rail names an interface or a subnet, which many hosts can share.
+fn rail_ip(rail: &str) -> Option<IpAddr> {
+    let after_provider = || rail.split_once(':')?.1.parse().ok();
+    rail.parse().ok().or_else(after_provider)
 }
 
 fn merge(base: &mut Table, overrides: Table) {

@@ -2,21 +2,32 @@
 //!
 //! `list` reads the list into `node`s and checks them. `files` makes a folder for each, and `install` puts one on its
 //! host with the help of `systemd`. Both first collect all their `changes`, so a mistake or a dry run writes nothing.
+//!
+//! `kubernetes` fills the same `folder` for `pods` instead of hosts, and packs the keys into `manifests`.
 
 mod address;
 mod changes;
 mod files;
+mod folder;
 mod install;
+mod kubernetes;
 mod list;
+mod manifests;
 mod node;
+mod pods;
+mod syntax;
 mod systemd;
+mod warnings;
 
 use crate::cli::ClusterCommand;
 use quarry_tools_common::exit::{Failure, Format};
 
 pub(crate) async fn run(command: ClusterCommand, format: Format) -> Result<(), Failure> {
     match command {
-        ClusterCommand::Files(args) => files::from_list(&args, format).await,
+        ClusterCommand::Files(args) => match &args.list {
+            Some(list) => files::from_list(list, &args, format).await,
+            None => kubernetes::run(&args, format).await,
+        },
         ClusterCommand::Keys(args) => files::keys_only(&args).await,
         ClusterCommand::Install(args) => install::run(&args, format).await,
     }

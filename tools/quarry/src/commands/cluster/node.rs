@@ -28,6 +28,15 @@ pub(super) const fn role_of(member: Member) -> Role {
     }
 }
 
+/// Reads a name such as `meta-1`.
+pub(super) fn parse_name(name: &str) -> Result<Member, String> {
+    match name.split_once('-') {
+        Some(("meta", number)) => Ok(Member::Meta(parse_number(number)?)),
+        Some(("data", number)) => Ok(Member::Data(parse_number(number)?)),
+        _ => Err("a node's name must be meta-NUMBER or data-NUMBER; settings go under [meta] or [data]".to_owned()),
+    }
+}
+
 /// Reads a node's number, which must fit into the signed integers of TOML.
 pub(super) fn parse_number(text: &str) -> Result<u64, String> {
     match text.parse::<i64>() {
