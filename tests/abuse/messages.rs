@@ -402,6 +402,8 @@ async fn directory_accepts_no_mutated_certificate_or_region_record() {
     send_mutants(&directory, "/quarry.v1.Registry/Heartbeat", &heartbeat, &mut seed).await;
     // No mutant of this generation and number is current, so none stops the node.
     let ended = v1::RegionLife { incarnation: Some(v1::Ordinal { generation: 77, number: 77 }), ..incarnation };
+    let stop = v1::AnnounceStopRequest { node: 101, regions: vec![ended] };
+    send_mutants(&directory, "/quarry.v1.Registry/AnnounceStop", &stop, &mut seed).await;
     let deregister = v1::DeregisterRequest { node: 101, regions: vec![ended] };
     send_mutants(&directory, "/quarry.v1.Registry/Deregister", &deregister, &mut seed).await;
     let bootstrap = v1::BootstrapRequest {

@@ -68,6 +68,8 @@ async fn node_with_an_empty_folder_does_not_vote_and_can_be_replaced() {
     soon("the acknowledged namespace is found", async || client.namespace(&name).await.ok()).await;
     let address = spare(&mut cluster).await;
     cluster.change_members(&["member", "replace", "3", "4", &address]).await;
+    let health = cluster.raft_admin(&["health"]).await;
+    assert!(!health.succeeded() && health.stdout.contains("node-3 runs under a retired number"), "{health:?}");
     cluster.kill(emptied, Signal::KILL).await.unwrap();
     becomes_healthy(&cluster).await;
     soon("replicas agree", async || cluster.raft_admin(&["hash"]).await.succeeded().then_some(())).await;

@@ -1,4 +1,5 @@
 //! A forgotten data node stops, even if most meta nodes in its cluster file no longer exist.
+//! The health check names it if it is started again.
 
 use quarry_tests::{Member, Signal, TestCluster, soon, tools, wait::TIMEOUT};
 
@@ -6,6 +7,10 @@ async fn exit_code(cluster: &mut TestCluster, node: Member) -> Option<i32> {
     let (member, status) = soon("the forgotten node stops", async || cluster.ended().unwrap().pop()).await;
     assert_eq!(member, node);
     status.code()
+}
+
+async fn health(cluster: &TestCluster) -> String {
+    cluster.raft_admin(&["health"]).await.stdout
 }
 
 #[tokio::test]
@@ -29,7 +34,9 @@ async fn a_forgotten_data_node_stops_after_a_recovery_from_a_lost_quorum() {
     cluster.raft_admin(&["node", "decommission", "101"]).await.expect_success();
     cluster.raft_admin(&["node", "forget", "101"]).await.expect_success();
     assert_eq!(exit_code(&mut cluster, node).await, Some(4));
+    assert!(!health(&cluster).await.contains("retired number"), "retiring a running node is no fault");
     // The new process knows only its cluster file, and all its heartbeats are refused.
     cluster.restart(node).unwrap();
     assert_eq!(exit_code(&mut cluster, node).await, Some(4));
+    assert!(health(&cluster).await.contains("tried to join under a retired number"));
 }

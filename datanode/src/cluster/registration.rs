@@ -10,6 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(crate) struct RegistrationStatus {
     /// Regions that the directory has a record of.
     pub(crate) recorded: BTreeSet<RegionIndex>,
+    /// Whether this process has ever had a region recorded.
+    pub(crate) has_registered: bool,
     /// The last registration result, for error messages.
     pub(crate) last: String,
     /// Last heartbeat reply of each reachable meta node, by address: `Some(reason)` if it has forgotten this node.

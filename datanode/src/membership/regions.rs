@@ -102,6 +102,7 @@ impl Registrar {
                 tracing::info!(region = %region.id, %incarnation, %epoch, "region registered");
                 self.store.registration().send_modify(|registration| {
                     registration.recorded.insert(region.id.index);
+                    registration.has_registered = true;
                     registration.last = "registered".to_owned();
                 });
                 for waiter in waiting.drain(..) {
@@ -173,6 +174,7 @@ impl Registrar {
             zone: self.identity.labels.zone.clone(),
             instance: self.identity.instance,
             blank_journal: self.journal.status().is_blank,
+            starting: !self.store.registration().borrow().has_registered,
         };
         let metas = self.cluster.metas();
         let call = metas.call_leader(DIRECTORY, rpc::register_region(&request), Instant::now() + CALL_TIMEOUT);

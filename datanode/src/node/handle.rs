@@ -1,11 +1,13 @@
 //! The handle through which a program starts, watches and stops a data node. `start` builds the node's components.
 
+use super::stop_drain;
 use crate::{
     DataNodeConfig, DataNodeError, durable::folder::OpenFolder, journal::JournalConfig, memory::store::Store,
     node::heartbeat::Heartbeats, origins::OriginConfig, service::probe::DataProbe,
 };
 use futures::future::BoxFuture;
 use quarry_encryption::MasterKeySource;
+use quarry_proto::v1;
 use quarry_wire::ids::NodeId;
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 use tokio::{
@@ -110,6 +112,17 @@ impl DataNode {
                 return why;
             }
         }
+    }
+
+    /// Has the cluster move this node's `cache` values to other nodes, and waits for that at most for `limit`. The node
+    /// stays ready, but gets no new values any more, so [`DataNode::shutdown`] must follow. Safe to cancel.
+    pub async fn drain_before_stop(&self, limit: Duration) {
+        let stop = v1::AnnounceStopRequest { node: self.id.0, regions: self.heartbeats.incarnations() };
+        // A disk tier keeps the values through the restart, and a drained node would not write to it.
+        if limit.is_zero() || self.heartbeats.tier.is_some() || stop.regions.is_empty() {
+            return;
+        }
+        Box::pin(stop_drain::run(self.heartbeats.cluster.metas(), &stop, limit)).await;
     }
 
     /// Refuses new grants, lets the disk tier write what is only in memory, waits up to 5 s for calls in flight,

@@ -24,7 +24,7 @@ use tokio::{
     task::JoinSet,
     time::{Instant, MissedTickBehavior, interval, timeout_at},
 };
-use tonic::{Code, Status};
+use tonic::Status;
 
 /// Timeout of a heartbeat, unless the heartbeat period is longer.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -45,7 +45,7 @@ pub(crate) struct Heartbeats {
     node: NodeId,
     period: Duration,
     store: Arc<Store>,
-    cluster: Arc<ClusterSync>,
+    pub(super) cluster: Arc<ClusterSync>,
     journal: Journal,
     reporter: Arc<Reporter>,
     peers: Arc<Peers>,
@@ -102,24 +102,15 @@ impl Heartbeats {
         if request.regions.is_empty() {
             return;
         }
-        let metas = self.cluster.metas();
-        let call = metas.try_leader(DIRECTORY, Instant::now() + DEREGISTER_TIMEOUT, move |address, deadline| {
-            let metas = Arc::clone(metas);
-            let call = rpc::deregister(&request);
-            Box::pin(async move {
-                match metas.call_at(&address, call, deadline).await {
-                    // An older meta node lacks this call, and notices the stop by the missing heartbeats.
-                    Err(status) if status.code() == Code::Unimplemented => Ok(()),
-                    reply => reply.map(drop),
-                }
-            })
-        });
+        // An older meta node lacks this call, and notices the stop by the missing heartbeats.
+        let deadline = Instant::now() + DEREGISTER_TIMEOUT;
+        let call = self.cluster.metas().call_leader_if_known(DIRECTORY, || rpc::deregister(&request), deadline);
         if let Err(error) = call.await {
             tracing::warn!(%error, "deregistration failed: the cluster notices the stop by its timeout");
         }
     }
 
-    fn incarnations(&self) -> Vec<v1::RegionLife> {
+    pub(super) fn incarnations(&self) -> Vec<v1::RegionLife> {
         let incarnations = self.store.lock().incarnations();
         let message = |(region, incarnation): (RegionId, Incarnation)| v1::RegionLife {
             region: Some(region.into()),

@@ -11,6 +11,7 @@ use crate::{
         duplicates::Duplicates,
         judge::{Findings, Silences},
         paths::PathReports,
+        refused_starts::RefusedStarts,
     },
     replica::hosted::Hosted,
 };
@@ -72,6 +73,7 @@ pub(crate) struct NodeLiveness {
     pub(crate) cache_disks: CacheDisks,
     pub(crate) missing_disks: MissingDisks,
     pub(crate) duplicates: Duplicates,
+    pub(crate) refused_starts: RefusedStarts,
     findings: Mutex<Findings>,
     started: Instant,
     silence: Duration,
@@ -102,6 +104,7 @@ impl NodeLiveness {
             cache_disks,
             missing_disks,
             duplicates,
+            refused_starts: RefusedStarts::default(),
             findings,
             started: now,
             silence,

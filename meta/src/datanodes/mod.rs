@@ -8,6 +8,7 @@
 //! | `paths` | reports of failed paths, and holders that must not be paired |
 //! | `client_reports` | the rest of a client's report: unreachable meta nodes, and expiring credentials |
 //! | `duplicates` | refusing a second process under one node number |
+//! | `refused_starts` | nodes that were started under a number that is no longer usable |
 //! | `disks` | refusing a node that runs without its disk |
 //! | `holders` | calls from a shard's leader |
 //! | `attestations` | verifying attestations (*Nothing unsigned*) |
@@ -24,3 +25,4 @@ pub(crate) mod judge;
 pub(crate) mod liveness;
 pub(crate) mod paths;
 pub(crate) mod purge;
+pub(crate) mod refused_starts;

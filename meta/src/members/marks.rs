@@ -37,7 +37,8 @@ pub(crate) fn waiting_reason(node: NodeId, status: MarkStatus) -> Option<String>
 pub fn lost_folder_advice(node: NodeId) -> String {
     format!(
         "{node} has lost its data folder and does not vote: mount its disk and restart it, \
-         or start a node with a new number and run raft-admin member replace {} NEW HOST:PORT; \
+         or start a node with a new number and run raft-admin member replace {} NEW HOST:PORT \
+         (for a pod, quarry cluster files --kubernetes --replace POD makes the number); \
          if most meta nodes lost theirs, use raft-admin recover",
         node.0
     )

@@ -64,6 +64,7 @@ impl StatusReporter {
                     node: info.node,
                     silent_ms: millis(self.liveness.silent_for(NodeId(info.node), now)),
                     stopped: self.liveness.has_stopped(NodeId(info.node)),
+                    stopping: directory.has_standing(NodeId(info.node), Standing::Stopping),
                     address: info.address,
                     alive: info.alive,
                     revoked: info.revoked,
@@ -93,6 +94,7 @@ impl StatusReporter {
             build: env!("CARGO_PKG_VERSION").to_owned(),
             groups: std::iter::once(group_status(&self.groups.directory, timing)).chain(shards).collect(),
             data_nodes,
+            refused_starts: self.liveness.refused_starts.status(now),
             failed_paths: self.failed_paths(),
             client_reports: Some(self.liveness.client_reports.status(now)),
             counters: self.counters.read(),
@@ -257,7 +259,7 @@ fn space(state: &Shard) -> Vec<v1::SpaceStatus> {
 fn standing(it: Option<Standing>) -> v1::Standing {
     match it.unwrap_or_default() {
         Standing::Serving => v1::Standing::Serving,
-        Standing::Draining => v1::Standing::Draining,
+        Standing::Draining | Standing::Stopping => v1::Standing::Draining,
         Standing::Decommissioned => v1::Standing::Decommissioned,
     }
 }

@@ -90,6 +90,8 @@ pub enum Feature {
     Receipts,
     /// A namespace whose pins hold most of the memory does not use up the limit of the others.
     PinShares,
+    /// A data node can drain itself until its process ends.
+    StopDrains,
 }
 
 impl Feature {
@@ -119,7 +121,7 @@ impl Feature {
             | Self::AnyObjectKey
             | Self::ReplacedUploads => StateVersion::V10,
             Self::Keeps | Self::DiskMoves | Self::RewriteCredit => StateVersion::V11,
-            Self::MetadataBudget | Self::Receipts | Self::PinShares => StateVersion::V12,
+            Self::MetadataBudget | Self::Receipts | Self::PinShares | Self::StopDrains => StateVersion::V12,
         }
     }
 }

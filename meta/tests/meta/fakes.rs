@@ -99,6 +99,7 @@ impl DataNode {
             zone: self.zone.clone(),
             instance: 0,
             blank_journal: false,
+            starting: false,
         }
     }
 

@@ -35,12 +35,13 @@ pub use health::{
 };
 pub use plan::{BootstrapPlan, PLAN_VERSION, PlanError, PlannedMeta};
 pub(crate) use status::silent;
-pub use status::{leader_of, node_status, state_hash, status, status_all, status_of_present};
+pub use status::{leader_of, node_status, state_hash, status, status_all, status_for_health, status_of_present};
 
 use call::{failed, send};
 use std::time::Duration;
 
 pub use quarry_cluster::DIRECTORY;
+pub use quarry_cluster::drain_tracker;
 
 /// Raft group of the first shard.
 pub const FIRST_SHARD: u32 = 1;

@@ -81,10 +81,41 @@ pub async fn status_of_present(
     addresses: &[String],
     deadline: Duration,
 ) -> (Vec<String>, Vec<Result<v1::StatusReply, CallError>>) {
+    present(status_of_known(trust, addresses, deadline).await.into_iter())
+}
+
+/// Like [`status_of_present`], but keeps a removed node that runs on an empty folder. That node cannot learn of its
+/// removal, and would wait for ever to be added.
+pub async fn status_for_health(
+    trust: &Trust,
+    addresses: &[String],
+    deadline: Duration,
+) -> (Vec<String>, Vec<Result<v1::StatusReply, CallError>>) {
+    let known = status_of_known(trust, addresses, deadline).await;
+    let replies = known.iter().filter_map(|(address, answer)| Some((address, answer.as_ref().ok()?)));
+    let blank = replies.filter(|(_, reply)| reply.cluster.is_empty());
+    let blank: Vec<_> = blank.map(|(address, reply)| (address.clone(), reply.clone())).collect();
+
+    let (mut addresses, mut answers) = present(known.into_iter());
+    for (address, reply) in blank {
+        if !addresses.contains(&address) {
+            addresses.push(address);
+            answers.push(Ok(reply));
+        }
+    }
+    (addresses, answers)
+}
+
+/// Calls the meta nodes at `addresses`, and then those that their replies name.
+async fn status_of_known(
+    trust: &Trust,
+    addresses: &[String],
+    deadline: Duration,
+) -> Vec<(String, Result<v1::StatusReply, CallError>)> {
     let named = status_all(trust, addresses, deadline).await;
     let others = others(addresses, &named);
     let answers = status_all(trust, &others, deadline).await;
-    present(addresses.iter().cloned().zip(named).chain(others.into_iter().zip(answers)))
+    addresses.iter().cloned().zip(named).chain(others.into_iter().zip(answers)).collect()
 }
 
 /// The meta nodes that the replies name and that have not been called yet.

@@ -152,6 +152,7 @@ pub async fn datanode(args: &DaemonArgs, log_format: Option<LogFormat>) -> Resul
         Some(name) => CongestionControl::named(name).map(Some).map_err(|it| format!("fabric.congestion_control: {it}")),
         None => CongestionControl::from_environment().map_err(|it| format!("{}: {it}", CongestionControl::VARIABLE)),
     };
+    let drain_timeout = file.cache.drain_timeout.unwrap_or_default();
     let mut config = DataNodeConfig {
         node,
         trust: trust.clone(),
@@ -226,14 +227,20 @@ pub async fn datanode(args: &DaemonArgs, log_format: Option<LogFormat>) -> Resul
     };
     service_manager.stopping();
     let Some(why) = forgotten else {
-        info!("the data node drains");
+        tokio::select! {
+            () = data_node.drain_before_stop(drain_timeout) => {}
+            () = shutdown.wait() => warn!("a second signal ends the drain"),
+            failure = panics::failure_of("data node") => return Err(failure),
+        }
+        info!("the data node finishes its calls");
         data_node.shutdown().await;
         return Ok(());
     };
     tracing::error!(%node, why, "the data node was forgotten and stops: its copies are no longer usable");
     data_node.shutdown().await;
     // The systemd unit does not restart on this exit code, because the node would be refused again.
-    let hint = "quarry keys node --root ROOT.KEY --role datanode --id NEW --out DIR makes keys for a new node number";
+    let hint = "quarry keys node --root ROOT.KEY --role datanode --id NEW --out DIR makes keys for a new node number, \
+                and quarry cluster files --kubernetes --replace POD does so for a pod; the new node needs an empty data folder";
     Err(Failure::new(Code::Conflict, format!("the data node stops: {why}")).hint(hint))
 }
 

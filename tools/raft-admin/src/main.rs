@@ -276,7 +276,7 @@ async fn status(target: &ClusterArgs, format: Format) -> Result<ExitCode, Failur
 
 async fn health(target: &ClusterArgs, format: Format) -> Result<ExitCode, Failure> {
     let (metas, trust) = configured_metas(target)?;
-    let (metas, answers) = admin::status_of_present(&trust, &metas, target.timeout).await;
+    let (metas, answers) = admin::status_for_health(&trust, &metas, target.timeout).await;
     admin::check_permitted(&answers)?;
     let checkup = Checkup::run(&trust, &metas, &answers, target.timeout).await;
     let health = &checkup.health;

@@ -4,12 +4,14 @@
 //! - [`Channels`] keeps one gRPC channel per address, and a [`Link`] sends small calls over one stream on it.
 //! - [`LeaderSearch`] decides which meta node to try next, and when. It does no I/O and reads no clock.
 //! - [`Leaders`] caches the leader of each group and drives the search.
+//! - [`drain_tracker`] decides from the leaders' replies when a draining data node can stop.
 //!
 //! Callers send the requests and build their own error messages.
 
 #![warn(missing_docs)]
 
 mod channels;
+pub mod drain_tracker;
 mod failure;
 mod leaders;
 mod loopback;

@@ -29,6 +29,7 @@ const CALLS: &[(&str, &[Role])] = &[
     ("/quarry.v1.Registry/RegisterRegion", &[DataNode]),
     ("/quarry.v1.Registry/RecordRegion", &[DataNode]),
     ("/quarry.v1.Registry/Heartbeat", &[DataNode]),
+    ("/quarry.v1.Registry/AnnounceStop", &[DataNode]),
     ("/quarry.v1.Registry/Deregister", &[DataNode]),
     ("/quarry.v1.Registry/Silences", &[Meta]),
     ("/quarry.v1.Registry/AdmitCertificate", &[DataNode]),
@@ -65,7 +66,8 @@ const CALLS: &[(&str, &[Role])] = &[
     ("/quarry.v1.Durability/Locate", &[Reader, Writer]),
     ("/quarry.v1.Durability/ReportPages", &[DataNode]),
     ("/quarry.v1.Durability/Evacuate", &[Admin]),
-    ("/quarry.v1.Durability/DrainProgress", &[Admin]),
+    // A stopping data node watches its own drain.
+    ("/quarry.v1.Durability/DrainProgress", &[Admin, DataNode]),
     ("/quarry.v1.Durability/ForgetDisk", &[Admin]),
     ("/quarry.v1.Durability/ListOrphans", &[Admin]),
     ("/quarry.v1.Durability/DecideOrphans", &[Admin]),

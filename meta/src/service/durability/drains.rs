@@ -1,4 +1,5 @@
 //! Answers `DrainProgress`, which an operator's command polls on each shard's leader while it drains a data node.
+//! A node that drains itself before a stop does the same.
 //!
 //! The reply says what the shard still has on the node, and what the leader has moved or dropped in its term. The jobs
 //! in `copies` do the moving. With `move_disk`, the call also asks them to move the values of the node's disk tier.
@@ -9,7 +10,9 @@ use crate::{
 };
 use quarry_meta_state::{Directory, Feature, Shard, shard::tier::DiskUsage};
 use quarry_proto::{refusal::Refusal, v1};
+use quarry_trust::Caller;
 use quarry_wire::{
+    certificate::Role,
     ids::{NodeId, RegionId, RegionIndex, ShardId},
     limits::LEASE_MAX,
     units::millis,
@@ -20,10 +23,14 @@ pub(super) async fn progress(
     groups: &Groups,
     liveness: &NodeLiveness,
     request: v1::DrainProgressRequest,
+    caller: &Caller,
     deadline: Instant,
 ) -> Result<v1::DrainProgressReply, Refusal> {
-    let shard = groups.shard(ShardId(request.shard))?;
     let node = NodeId(request.node);
+    if request.move_disk || caller.node_as(Role::DataNode) != Some(node) {
+        caller.is_admin("DrainProgress")?;
+    }
+    let shard = groups.shard(ShardId(request.shard))?;
     // The caller has just drained the node, which the shard learns from the feed.
     let seen = Some(groups.directory.read(Directory::feed_position).into());
     let state = at_one_index(groups, shard, seen, deadline, Shard::clone).await?;

@@ -166,7 +166,8 @@ impl Durability for DurabilityService {
         request: Request<v1::DrainProgressRequest>,
     ) -> Result<Response<v1::DrainProgressReply>, Status> {
         let deadline = self.gate.deadline(&request);
-        self.gate.call(drains::progress(&self.groups, &self.liveness, request.into_inner(), deadline)).await
+        let caller = Caller::of(request.extensions());
+        self.gate.call(drains::progress(&self.groups, &self.liveness, request.into_inner(), &caller, deadline)).await
     }
 
     async fn forget_disk(

@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | `server` | the entry point of each call, and the registration of regions |
 //! | `heartbeat` | heartbeats |
+//! | `stops` | the drain of a node that stops |
 //! | `damage` | reports of damaged copies |
 //! | `re_sign` | the rotation of signing keys |
 
@@ -11,5 +12,6 @@ pub(crate) mod damage;
 mod heartbeat;
 pub(crate) mod re_sign;
 mod server;
+mod stops;
 
 pub(crate) use server::RegistryService;

@@ -6,7 +6,7 @@
 use super::{
     damage,
     heartbeat::{heartbeat, incarnations},
-    re_sign,
+    re_sign, stops,
 };
 use crate::{
     budget,
@@ -89,6 +89,10 @@ impl RegistryService {
         let node = region.node;
         let index = region.index;
         let bytes = request.length;
+        if request.starting {
+            let starts = &self.liveness.refused_starts;
+            self.groups.directory.read(|directory| starts.record(directory, node, &request.address, Instant::now()));
+        }
         let applicant = Applicant { node, address: &request.address, instance: NonZeroU64::new(request.instance) };
         let _exclusive = self
             .registrations
@@ -184,6 +188,15 @@ impl Registry for RegistryService {
                 heartbeat(&self.groups, &self.liveness, request.into_inner())
             })
             .await
+    }
+
+    async fn announce_stop(
+        &self,
+        request: Request<v1::AnnounceStopRequest>,
+    ) -> Result<Response<v1::AnnounceStopReply>, Status> {
+        let deadline = self.gate.deadline(&request);
+        let caller = Caller::of(request.extensions());
+        self.gate.call(stops::announce(&self.groups, request.into_inner(), &caller, deadline)).await
     }
 
     async fn deregister(

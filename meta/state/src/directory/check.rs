@@ -19,6 +19,7 @@ impl Directory {
     pub fn check(&self) -> Result<(), Violation> {
         self.check_numbers()?;
         self.check_regions()?;
+        self.check_stops()?;
         self.check_signatures()
     }
 

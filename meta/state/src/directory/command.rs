@@ -147,6 +147,13 @@ pub enum DirectoryCommand {
     EnableVersion11,
     /// The same for state version 12, which includes version 11.
     EnableVersion12,
+    /// Drains a serving data node until an incarnation of it ends. The leader proposes it only in state version 12.
+    AnnounceStop {
+        /// One of the node's regions.
+        region: RegionId,
+        /// The region's incarnation in the process that stops. The command does nothing if it has ended.
+        incarnation: Incarnation,
+    },
 }
 
 /// The result of a [`DirectoryCommand`].
@@ -179,6 +186,8 @@ pub enum DirectoryOutcome {
     Enabled,
     /// Result of `IdentifyFolder`.
     Identified,
+    /// Result of `AnnounceStop`.
+    StopAnnounced,
 }
 
 /// The parameters that a cluster is created with.

@@ -12,6 +12,7 @@
 //! | [`nodes`], [`labels`], [`members`] | certificates, nodes, failure domains, and changes of the meta nodes |
 //! | [`namespaces`], `lifecycle`, `objects` | creating, changing and deleting namespaces, and their origins |
 //! | [`regions`], [`extents`] | the data nodes' memory, and its lending |
+//! | `stops` | the drain of a data node that stops |
 //! | [`feed`] | the numbered changes that shards, data nodes and clients follow |
 //! | `index`, `check` | the derived indexes, and the checks of all invariants |
 
@@ -28,6 +29,7 @@ pub mod nodes;
 mod objects;
 pub mod regions;
 mod state;
+mod stops;
 mod stored;
 
 pub use command::{Cluster, DirectoryCommand, DirectoryOutcome, GenerationRefusal, InitRefusal, SHARDS_MAX};

@@ -40,6 +40,8 @@ pub enum Standing {
     Draining,
     /// Holds no data and offers no memory.
     Decommissioned,
+    /// Like `Draining`, but at the node's own request, and only until its process ends. From state version 12.
+    Stopping,
 }
 
 impl Standing {
@@ -50,6 +52,7 @@ impl Standing {
             Self::Serving => "serving",
             Self::Draining => "draining",
             Self::Decommissioned => "decommissioned",
+            Self::Stopping => "stopping",
         }
     }
 }
@@ -180,10 +183,7 @@ impl Directory {
         if stored.standing == Standing::Decommissioned {
             return Err(NodeRefusal::Decommissioned { node: id });
         }
-        let changed = self.add_to_feed(Topic::Node(id), Some(stored.changed));
-        let stored = self.nodes.get_mut(&id).expect("the entry was looked up above");
-        stored.standing = standing;
-        stored.changed = changed;
+        let changed = self.store_standing(id, standing);
         if standing == Standing::Decommissioned {
             let up: Vec<_> = self.regions_of(id).filter(|it| it.state.up).map(|it| it.state.region).collect();
             for region in up {
@@ -191,6 +191,15 @@ impl Directory {
             }
         }
         Ok(changed)
+    }
+
+    /// Changes the standing of an announced node, and tells the shards.
+    pub(super) fn store_standing(&mut self, id: NodeId, standing: Standing) -> FeedNumber {
+        let changed = self.add_to_feed(Topic::Node(id), Some(self.nodes[&id].changed));
+        let stored = self.nodes.get_mut(&id).expect("the entry was looked up above");
+        stored.standing = standing;
+        stored.changed = changed;
+        changed
     }
 
     /// Removes a data node that has no live region and retires its ID. Idempotent.

@@ -120,7 +120,7 @@ pub enum RegionRefusal {
         node: NodeId,
     },
     /// The node was decommissioned.
-    #[error("{node} is decommissioned and cannot register memory: stop it")]
+    #[error("{node} is decommissioned and cannot register memory: stop it, or give it a new number")]
     Decommissioned {
         /// The node.
         node: NodeId,
@@ -216,6 +216,7 @@ impl Directory {
         stored.record = None;
         stored.changed = changed;
         self.index_node(region.node);
+        self.end_stop(region.node);
         incarnation
     }
 

@@ -159,6 +159,10 @@ impl Directory {
             DirectoryCommand::SetStanding { node, standing } => {
                 DirectoryOutcome::Node(self.set_standing(node, standing))
             }
+            DirectoryCommand::AnnounceStop { region, incarnation } => {
+                self.announce_stop(region, incarnation);
+                DirectoryOutcome::StopAnnounced
+            }
             DirectoryCommand::ForgetNode { node } => DirectoryOutcome::Node(self.forget_node(node)),
             DirectoryCommand::CreateObjectNamespace { request, name, policy, objects } => {
                 DirectoryOutcome::Namespace(self.create_object_namespace(request, &name, policy, objects))

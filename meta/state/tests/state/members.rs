@@ -162,6 +162,43 @@ fn apply_feed(directory: &Directory, shard: &mut Shard) {
     }
 }
 
+/// The command by which the present process of data node 1 announces its stop.
+fn announce_stop(bench: &Bench) -> DirectoryCommand {
+    let incarnation = bench.directory.region(region(1)).unwrap().state.incarnation;
+    DirectoryCommand::AnnounceStop { region: region(1), incarnation }
+}
+
+#[test]
+fn the_drain_of_a_stopping_node_ends_with_its_process_and_a_late_request_begins_none() {
+    let death = bench().directory.plan_death(NodeId(1)).unwrap();
+    for ending in [death, register(1, 77), DirectoryCommand::RaiseGeneration { generation: Generation(2) }] {
+        let mut bench = bench();
+        let mut shard = Shard::new(ShardId(1), Settings::new(Generation(1), 2));
+        let stop = announce_stop(&bench);
+        bench.apply(stop.clone());
+        apply_feed(&bench.directory, &mut shard);
+        assert!(shard.is_drained(NodeId(1)));
+
+        bench.apply(ending);
+        bench.apply(stop);
+        assert!(bench.directory.has_standing(NodeId(1), Standing::Serving));
+    }
+}
+
+#[test]
+fn an_operators_drain_before_or_during_a_stop_outlasts_it() {
+    let drain = DirectoryCommand::SetStanding { node: NodeId(1), standing: Standing::Draining };
+    let stop = announce_stop(&bench());
+    for commands in [[drain.clone(), stop.clone()], [stop, drain]] {
+        let mut bench = bench();
+        for command in commands {
+            bench.apply(command);
+        }
+        bench.apply(register(1, 77));
+        assert!(bench.directory.has_standing(NodeId(1), Standing::Draining));
+    }
+}
+
 #[test]
 fn a_data_node_is_drained_decommissioned_and_forgotten_in_every_shard() {
     let mut bench = bench();

@@ -247,6 +247,9 @@ fn drain_warning(status: &v1::DataNodeStatus) -> Option<String> {
         return None;
     }
     let v1::DataNodeStatus { node, address, .. } = status;
+    if status.stopping {
+        return Some(format!("data node {node} at {address} is stopping, and first moves its values to other nodes"));
+    }
     Some(format!(
         "data node {node} at {address} is draining and takes no new values: to return it to service, run raft-admin node drain --undo {node}"
     ))

@@ -5,7 +5,7 @@
 //! is past the liveness timeout but not yet declared dead. `neediest` is the namespace whose puts need the most copies,
 //! and its `least` is that number.
 
-use super::outsiders::outsider_advice;
+use super::outsiders::{outsider_advice, refused_starts};
 use crate::{
     CallError, DIRECTORY, durable,
     durable::DurableShard,
@@ -148,7 +148,7 @@ impl Health {
             };
             health.add(State::Degraded, problem);
         }
-        for problem in directory.data_nodes.iter().flat_map(duplicates) {
+        for problem in directory.data_nodes.iter().flat_map(duplicates).chain(refused_starts(directory, &replies)) {
             health.add(State::Degraded, problem);
         }
         let late_after = late_after_ms(directory);
@@ -254,8 +254,8 @@ fn node_shortage(namespace: &v1::Namespace, nodes: &[v1::DataNodeStatus]) -> Opt
     if in_use >= needed {
         return None;
     }
-    let drain = count(&|node| node.alive && node.standing() == v1::Standing::Draining);
-    let gone = count(&|node| !node.alive && node.standing() != v1::Standing::Decommissioned);
+    let drain = count(&|node| node.alive && !node.stopping && node.standing() == v1::Standing::Draining);
+    let gone = count(&|node| (!node.alive || node.stopping) && node.standing() != v1::Standing::Decommissioned);
     let why = match (drain, gone) {
         (0, 0) => "start more".to_owned(),
         (0, gone) => format!("{gone} cannot be used now"),

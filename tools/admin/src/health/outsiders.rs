@@ -1,7 +1,10 @@
-//! Diagnoses meta nodes that reply but take no part in the cluster, and suggests a fix.
+//! Diagnoses nodes that run but take no part in the cluster, and suggests a fix.
 
-use quarry_proto::v1::StatusReply;
+use quarry_proto::v1::{RefusedStart, StatusReply};
 use quarry_wire::ids::NodeId;
+
+const NEW_NUMBER: &str = "stop it, or give it a new number and an empty data folder \
+                          (quarry keys node, or for a pod quarry cluster files --kubernetes --replace POD)";
 
 /// Explains why the sender of `reply` takes no part in the cluster, given all `replies`. `None` if it takes part.
 #[must_use]
@@ -15,6 +18,9 @@ pub fn outsider_advice(reply: &StatusReply, replies: &[&StatusReply]) -> Option<
         let same_cluster = replies.iter().filter(|other| other.cluster == reply.cluster);
         let newer = same_cluster.map(|other| other.generation).max().filter(|newest| *newest > reply.generation);
         return newer.map(|newer| quarry_meta::old_generation_advice(node, reply.generation, newer));
+    }
+    if replies.iter().any(|other| other.retired.contains(&reply.node)) {
+        return Some(format!("{node} runs under a retired number: {NEW_NUMBER} and run raft-admin member add"));
     }
     let cluster_exists = replies.iter().any(|other| !other.cluster.is_empty());
     let is_member = replies.iter().flat_map(|other| &other.groups).any(|group| group.members.contains(&reply.node));
@@ -31,10 +37,36 @@ pub fn outsider_advice(reply: &StatusReply, replies: &[&StatusReply]) -> Option<
     })
 }
 
+/// Describes the data nodes that were started under a number that the cluster has given up, unless a live node has
+/// taken their address since. Earlier leaders of the `directory` may have seen the latest attempt.
+pub(super) fn refused_starts(directory: &StatusReply, replies: &[&StatusReply]) -> Vec<String> {
+    let mut starts: Vec<&RefusedStart> = replies.iter().flat_map(|reply| &reply.refused_starts).collect();
+    starts.sort_by_key(|start| (start.node, start.age_ms));
+    starts.dedup_by_key(|start| start.node);
+    starts.retain(|start| !directory.data_nodes.iter().any(|node| node.alive && node.address == start.address));
+
+    let describe = |RefusedStart { node, address, age_ms }: &RefusedStart| {
+        let age = age_ms / 1_000;
+        format!("data node {node} at {address} tried to join under a retired number {age} s ago: {NEW_NUMBER}")
+    };
+    starts.into_iter().map(describe).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::tests::reply;
+
+    #[test]
+    fn a_refused_start_is_reported_once_until_another_node_serves_at_its_address() {
+        let refused = |age_ms| vec![RefusedStart { node: 103, address: "pod-2:7500".to_owned(), age_ms }];
+        let earlier = StatusReply { refused_starts: refused(90_000), ..reply(2, "follower", 3, 1) };
+        let mut leader = StatusReply { refused_starts: refused(4_000), ..reply(1, "leader", 3, 1) };
+        let found = refused_starts(&leader, &[&earlier, &leader]);
+        assert!(found.len() == 1 && found[0].contains("4 s ago"), "{found:?}");
+        leader.data_nodes[0].address = "pod-2:7500".to_owned();
+        assert!(refused_starts(&leader, &[&earlier, &leader]).is_empty());
+    }
 
     #[test]
     fn a_bootstrap_is_advised_only_while_no_node_has_a_cluster() {

@@ -1,4 +1,4 @@
-//! The section `[cache]` of a data node. Generated files omit it, because older builds reject it.
+//! The section `[cache]` of a data node. Generated files omit its defaults, because older builds reject it.
 
 use super::{InvalidSetting, schema::span, units};
 use quarry_datanode::DiskTierConfig;
@@ -12,7 +12,7 @@ const SIZE_BYTES_MAX: u64 = 1 << 50;
 const STOP_TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 const NAMESPACES_MAX: usize = 256;
 
-/// The disk tier, which keeps `cache` values beyond their eviction and through restarts.
+/// How `cache` values outlast a restart: on a disk tier, which also keeps them beyond their eviction, or by a drain.
 #[derive(Clone, PartialEq, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct CacheSection {
@@ -27,6 +27,9 @@ pub struct CacheSection {
     /// How long an orderly stop may take to write the values that are only in memory.
     #[serde(deserialize_with = "span::deserialize")]
     pub stop_timeout: Option<Duration>,
+    /// How long a stopping node without a disk tier may take to move its values to other nodes; 0s means no drain.
+    #[serde(deserialize_with = "span::deserialize")]
+    pub drain_timeout: Option<Duration>,
     /// The namespaces that never go to this node's disk.
     #[serde(deserialize_with = "units::list")]
     pub memory_only: Vec<String>,
@@ -62,12 +65,11 @@ impl CacheSection {
                 found: writes.to_string(),
             });
         }
-        if let Some(timeout) = self.stop_timeout.filter(|timeout| *timeout > STOP_TIMEOUT_MAX) {
-            return Some(InvalidSetting {
-                key: "cache.stop_timeout",
-                expected: "at most 1h".to_owned(),
-                found: humantime::format_duration(timeout).to_string(),
-            });
+        for (key, timeout) in [("cache.stop_timeout", self.stop_timeout), ("cache.drain_timeout", self.drain_timeout)] {
+            if let Some(timeout) = timeout.filter(|timeout| *timeout > STOP_TIMEOUT_MAX) {
+                let found = humantime::format_duration(timeout).to_string();
+                return Some(InvalidSetting { key, expected: "at most 1h".to_owned(), found });
+            }
         }
         let count = self.memory_only.len();
         if count <= NAMESPACES_MAX {

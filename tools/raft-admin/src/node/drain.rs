@@ -2,91 +2,20 @@
 //!
 //! `raft-admin node drain --wait` and `decommission` call [`wait`], which polls the leader of every shard. The shards
 //! drain the node on their own, so the command can be interrupted and repeated.
-//!
-//! A shard is *blocked* if its leader reports a reason why it cannot move values. The wait fails once all unfinished
-//! shards have been blocked for some time.
-//!
-//! These fields of a leader's reply decide the wait:
-//!
-//! - `draining`: the shard knows that the node is draining. A shard that does not counts as blocked.
-//! - `values`: the number of values with a copy on the node.
-//! - `last`: how many of those have no copy on a serving node that responds.
-//! - `settled`: the leader's latest pass over the node found nothing that it could do.
-//! - `transient`: the shard is blocked by a data node that is silent or fails its moves, and that may recover.
-//!
 
 use crate::{cluster_status::ClusterStatus, report::print_if_new};
-use quarry_admin::CallError;
+use quarry_admin::{
+    CallError,
+    drain_tracker::{DrainTracker, Totals, Until, Verdict},
+};
 use quarry_proto::v1::DrainProgressReply as Progress;
 use quarry_tools_common::{
     exit::{Code, Failure},
     machine::size,
     output::plural,
 };
-use quarry_wire::backoff::Backoff;
-use std::{fmt, time::Duration};
+use std::time::Duration;
 use tokio::time::{Instant, sleep};
-
-const POLL: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(1));
-/// How long a drain may stay blocked without progress.
-const BLOCKED_MAX: Duration = Duration::from_secs(5);
-/// How long a failing data node, such as the target of a move, may block a drain. That node can restart or be declared
-/// dead within this time.
-const FAILING_MAX: Duration = Duration::from_secs(45);
-
-/// When the wait ends.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Until {
-    /// The node can stop without the loss of a value, a pin, a lease or a grant.
-    Unused,
-    /// Every value that can move now has moved.
-    Moved,
-}
-
-/// What a drain has done in all shards.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Totals {
-    pub(crate) moved: u64,
-    pub(crate) moved_bytes: u64,
-    /// The node's values that were evicted because no other node had room.
-    pub(crate) dropped: u64,
-    /// The colder values that other nodes evicted to make room.
-    pub(crate) evicted: u64,
-    /// The values that are still on the node.
-    pub(crate) staying: u64,
-    /// A leader has changed, so its last steps may be missing.
-    pub(crate) is_partial: bool,
-    /// The node has no memory, so nothing can move.
-    pub(crate) is_down: bool,
-}
-
-impl Totals {
-    const fn add(&mut self, progress: &Progress) {
-        self.moved += progress.moved;
-        self.moved_bytes += progress.moved_bytes;
-        self.dropped += progress.dropped;
-        self.evicted += progress.evicted;
-    }
-}
-
-impl fmt::Display for Totals {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{} moved ({}), {} dropped",
-            plural(self.moved, "cache value"),
-            size(self.moved_bytes),
-            self.dropped
-        )?;
-        if self.evicted > 0 {
-            write!(f, ", {} evicted elsewhere", self.evicted)?;
-        }
-        if self.is_partial {
-            write!(f, " (at least, because a leader changed)")?;
-        }
-        Ok(())
-    }
-}
 
 /// The progress of each shard. Returns `None` if a leader runs a build that moves no values in a drain.
 pub(crate) async fn fetch_progress(cluster: &ClusterStatus, node: u64) -> Result<Option<Vec<Progress>>, CallError> {
@@ -107,10 +36,10 @@ pub(crate) async fn wait(cluster: &ClusterStatus, node: u64, until: Until, limit
     loop {
         let asked_at = began.elapsed();
         let (verdict, report) = match fetch_progress(cluster, node).await {
-            Ok(Some(shards)) => (tracker.observe(asked_at, began.elapsed(), shards), tracker.describe()),
+            Ok(Some(shards)) => (tracker.observe(asked_at, began.elapsed(), shards), describe(&tracker)),
             Ok(None) => {
                 let why = "the leader of a shard runs an older build, which moves no values".to_owned();
-                (tracker.check_blocked(asked_at, Some(FAILING_MAX)), why)
+                (tracker.observe_older_leader(asked_at), why)
             }
             Err(error) if error.is_transient() => (Verdict::Wait, format!("retrying: {error}")),
             Err(error) => return Err(error.into()),
@@ -135,204 +64,35 @@ pub(crate) async fn wait(cluster: &ClusterStatus, node: u64, until: Until, limit
             }
             Verdict::Wait => print_if_new(&mut shown, format!("node {node}: {report}")),
         }
-        pause = match tracker.leases_end {
-            Some(end) => end.saturating_sub(began.elapsed()).max(POLL.first),
-            None => POLL.after(pause),
-        };
+        pause = tracker.pause(began.elapsed(), pause);
         sleep(pause.min(limit.saturating_sub(began.elapsed()))).await;
     }
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Verdict {
-    Done,
-    Wait,
-    Blocked,
-    /// The node has lost its memory while it held this many last copies.
-    Lost(u64),
+/// Says what a drain has moved and given up.
+pub(crate) fn summary(totals: Totals) -> String {
+    let moved = plural(totals.moved, "cache value");
+    let mut text = format!("{moved} moved ({}), {} dropped", size(totals.moved_bytes), totals.dropped);
+    if totals.evicted > 0 {
+        text += &format!(", {} evicted elsewhere", totals.evicted);
+    }
+    if totals.is_partial {
+        text += " (at least, because a leader changed)";
+    }
+    text
 }
 
-/// Judges a drain by the successive replies of the shards. All times count from the start of the wait.
-struct DrainTracker {
-    until: Until,
-    /// The latest reply of each shard.
-    shards: Vec<Progress>,
-    /// The totals of earlier leaders.
-    earlier: Totals,
-    blocked_since: Option<Duration>,
-    /// When the leases on the node end. This is `None` until the drain waits only for them.
-    leases_end: Option<Duration>,
-}
-
-impl DrainTracker {
-    fn new(until: Until) -> Self {
-        Self { until, shards: Vec::new(), earlier: Totals::default(), blocked_since: None, leases_end: None }
-    }
-
-    /// Takes the replies to a round of calls that lasted from `asked_at` to `at`.
-    fn observe(&mut self, asked_at: Duration, at: Duration, shards: Vec<Progress>) -> Verdict {
-        let before = self.totals();
-        let mut lost = 0;
-        for (old, new) in self.shards.iter().zip(&shards) {
-            // A new incarnation means that the node has lost its memory, and with it its last copies.
-            if old.incarnation != new.incarnation {
-                lost += old.last;
-            }
-            // A new leader counts from zero, so the tracker keeps the totals of the old one.
-            if old.term != new.term {
-                self.earlier.add(old);
-                self.earlier.is_partial = true;
-            }
-        }
-        self.shards = shards;
-        if lost > 0 {
-            return Verdict::Lost(lost);
-        }
-        if self.totals().staying < before.staying {
-            self.blocked_since = None;
-        }
-        if self.unfinished().next().is_some() {
-            self.leases_end = None;
-            return self.check_blocked(at, self.blocked_timeout());
-        }
-        // All shards have finished, but readers may still hold leases on the node. Only a round that starts after those
-        // have ended completes the wait. That round also catches a grant that was planned before the drain and logged
-        // after it.
-        let lease = self.shards.iter().map(|it| it.lease_ms).max().unwrap_or(0);
-        let leases_end = *self.leases_end.get_or_insert_with(|| at + Duration::from_millis(lease));
-        if self.until == Until::Moved || asked_at > leases_end { Verdict::Done } else { Verdict::Wait }
-    }
-
-    /// Returns how long the drain may stay blocked, or `None` if an unfinished shard can still make progress.
-    fn blocked_timeout(&self) -> Option<Duration> {
-        let mut longest: Option<Duration> = None;
-        for shard in self.unfinished() {
-            if shard.draining && shard.blocked.is_empty() {
-                return None;
-            }
-            let timeout = if shard.draining && shard.transient { FAILING_MAX } else { BLOCKED_MAX };
-            longest = longest.max(Some(timeout));
-        }
-        longest
-    }
-
-    /// Ends the wait once the drain has been blocked for `timeout`. `None` means that the drain is not blocked.
-    fn check_blocked(&mut self, at: Duration, timeout: Option<Duration>) -> Verdict {
-        let Some(timeout) = timeout else {
-            self.blocked_since = None;
-            return Verdict::Wait;
-        };
-        let since = *self.blocked_since.get_or_insert(at);
-        if at >= since + timeout { Verdict::Blocked } else { Verdict::Wait }
-    }
-
-    /// Returns the shards that have not reached `until`. A settled shard may finish with values left on the node: for
-    /// `Unused` if all have a copy elsewhere, and for `Moved` unless their obstacle is transient.
-    fn unfinished(&self) -> impl Iterator<Item = &Progress> {
-        self.shards.iter().filter(|it| {
-            let is_finished = match self.until {
-                Until::Unused => (it.values == 0 || it.settled) && it.last + it.pinned + it.grants == 0,
-                Until::Moved => it.values == 0 || it.settled && !it.transient,
-            };
-            !(it.draining && is_finished)
-        })
-    }
-
-    fn totals(&self) -> Totals {
-        let mut totals = self.earlier;
-        for shard in &self.shards {
-            totals.add(shard);
-            totals.staying += shard.values;
-            totals.is_down |= shard.incarnation.is_none();
-        }
-        totals
-    }
-
-    fn describe(&self) -> String {
-        let sum = |of: fn(&Progress) -> u64| self.shards.iter().map(of).sum::<u64>();
-        let totals = self.totals();
-        let mut text = format!("{totals}, {} left ({})", totals.staying, size(sum(|it| it.bytes)));
-        for (count, noun) in [(sum(|it| it.pinned), "pinned copy"), (sum(|it| it.grants), "open grant")] {
-            if count > 0 {
-                text += &format!("; waiting for {}", plural(count, noun));
-            }
-        }
-        if self.shards.iter().any(|it| !it.draining) {
-            text += "; the node is not draining";
-        } else if let Some(shard) = self.unfinished().find(|it| !it.blocked.is_empty()) {
-            text += &format!("; {}", shard.blocked);
-        } else if self.leases_end.is_some() {
-            text += "; waiting for leases";
-        }
-        text
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use quarry_proto::v1::Ordinal;
-
-    fn draining() -> Progress {
-        Progress { draining: true, term: 1, incarnation: Some(Ordinal::default()), ..Progress::default() }
-    }
-
-    fn observe(tracker: &mut DrainTracker, second: u64, progress: Progress) -> Verdict {
-        tracker.observe(Duration::from_secs(second), Duration::from_secs(second), vec![progress])
-    }
-
-    #[test]
-    fn the_wait_ends_after_the_last_value_grant_pin_and_lease() {
-        let mut tracker = DrainTracker::new(Until::Unused);
-        for (second, progress, verdict) in [
-            (0, Progress::default(), Verdict::Wait),
-            (1, Progress { values: 2, last: 1, settled: true, ..draining() }, Verdict::Wait),
-            (2, Progress { values: 1, ..draining() }, Verdict::Wait),
-            (3, draining(), Verdict::Wait),
-            (4, Progress { grants: 1, ..draining() }, Verdict::Wait),
-            (60, Progress { pinned: 1, ..draining() }, Verdict::Wait),
-            (61, Progress { lease_ms: 5_000, ..draining() }, Verdict::Wait),
-            (66, Progress { lease_ms: 5_000, ..draining() }, Verdict::Wait),
-            (67, Progress { lease_ms: 5_000, values: 1, settled: true, ..draining() }, Verdict::Done),
-        ] {
-            assert_eq!(observe(&mut tracker, second, progress), verdict, "{second}");
+fn describe(tracker: &DrainTracker) -> String {
+    let sum = |of: fn(&Progress) -> u64| tracker.shards().iter().map(of).sum::<u64>();
+    let totals = tracker.totals();
+    let mut text = format!("{}, {} left ({})", summary(totals), totals.staying, size(sum(|it| it.bytes)));
+    for (count, noun) in [(sum(|it| it.pinned), "pinned copy"), (sum(|it| it.grants), "open grant")] {
+        if count > 0 {
+            text += &format!("; waiting for {}", plural(count, noun));
         }
     }
-
-    #[test]
-    fn only_a_lasting_obstacle_without_progress_fails_the_wait() {
-        let blocked = |last, transient| Progress {
-            values: last,
-            last,
-            settled: true,
-            blocked: "why".to_owned(),
-            transient,
-            ..draining()
-        };
-        let mut tracker = DrainTracker::new(Until::Unused);
-        for (second, progress, verdict) in [
-            (0, blocked(9, true), Verdict::Wait),
-            (44, blocked(9, true), Verdict::Wait),
-            (50, blocked(8, false), Verdict::Wait),
-            (55, blocked(8, false), Verdict::Blocked),
-        ] {
-            assert_eq!(observe(&mut tracker, second, progress), verdict, "{second}");
-        }
-        let mut tracker = DrainTracker::new(Until::Moved);
-        assert_eq!(observe(&mut tracker, 0, blocked(9, true)), Verdict::Wait);
-        assert_eq!(observe(&mut tracker, 1, blocked(9, false)), Verdict::Done);
+    if let Some(obstacle) = tracker.obstacle() {
+        text += &format!("; {obstacle}");
     }
-
-    #[test]
-    fn totals_outlast_a_leader_and_lost_memory_is_no_success() {
-        let mut tracker = DrainTracker::new(Until::Unused);
-        observe(&mut tracker, 0, Progress { values: 9, last: 9, moved: 5, dropped: 1, ..draining() });
-        observe(&mut tracker, 1, Progress { values: 7, last: 7, moved: 2, term: 2, ..draining() });
-        assert_eq!(
-            tracker.totals(),
-            Totals { moved: 7, dropped: 1, staying: 7, is_partial: true, ..Totals::default() }
-        );
-        assert_eq!(observe(&mut tracker, 2, Progress { incarnation: None, term: 2, ..draining() }), Verdict::Lost(7));
-        assert!(tracker.totals().is_down);
-    }
+    text
 }

@@ -7,13 +7,11 @@
 
 use super::{
     args::DecommissionArgs,
-    disk_move,
-    drain::{self, Until},
-    evacuation,
+    disk_move, drain, evacuation,
     standing::{failure, print_standing, set_standing, standing_name},
 };
 use crate::{ClusterArgs, cluster_status::ClusterStatus};
-use quarry_admin::members;
+use quarry_admin::{drain_tracker::Until, members};
 use quarry_proto::v1;
 use quarry_tools_common::{
     exit::{Failure, Format},
@@ -60,7 +58,7 @@ async fn move_values_off(cluster: &ClusterStatus, args: &DecommissionArgs) -> Re
     if has_cache {
         let until = if yes { Until::Moved } else { Until::Unused };
         match drain::wait(cluster, node, until, wait.saturating_sub(began.elapsed())).await {
-            Ok(totals) => stderr::line(format!("node {node}: {totals}")),
+            Ok(totals) => stderr::line(format!("node {node}: {}", drain::summary(totals))),
             Err(failure) if yes => stderr::line(failure.to_string()),
             Err(failure) => return Err(with_effect(failure)),
         }

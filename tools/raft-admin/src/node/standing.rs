@@ -1,9 +1,9 @@
 //! Asks the directory to change a data node's standing, and prints the result, for `raft-admin node drain` and
 //! `decommission`.
 
-use super::drain::{self, Until};
+use super::drain;
 use crate::{ClusterArgs, cluster_status::ClusterStatus};
-use quarry_admin::{CallError, members};
+use quarry_admin::{CallError, drain_tracker::Until, members};
 use quarry_proto::{
     refusal::Refusal,
     v1::{self, node_refused::Reason},
@@ -89,6 +89,7 @@ pub(super) async fn wait_for_drain(
         let values = plural(durable, "durable value");
         stderr::line(format!("warning: node {node} has the only copy of {values}, unreadable while it is stopped"));
     }
+    let summary = drain::summary(totals);
     line(match format {
         Format::Json => {
             json!({ "node": node, "state": "draining", "copies": held.copies, "last_copies": held.last_copies,
@@ -98,10 +99,10 @@ pub(super) async fn wait_for_drain(
             .to_string()
         }
         Format::Text if totals.staying > 0 => format!(
-            "node {node} can be stopped: {totals}; it still holds a copy of {} that other nodes have too{on_disk}",
+            "node {node} can be stopped: {summary}; it still holds a copy of {} that other nodes have too{on_disk}",
             plural(totals.staying, "value")
         ),
-        Format::Text => format!("node {node} can be stopped: {totals}{on_disk}"),
+        Format::Text => format!("node {node} can be stopped: {summary}{on_disk}"),
     })?;
     Ok(ExitCode::SUCCESS)
 }

@@ -187,7 +187,7 @@ impl Shard {
         match (standing, self.durable.holders.get_mut(&node)) {
             (Standing::Serving, Some(holder)) => holder.evacuating = false,
             (Standing::Decommissioned, Some(_)) => self.abandon_journal(node),
-            (Standing::Draining, _) | (_, None) => {}
+            (Standing::Draining | Standing::Stopping, _) | (_, None) => {}
         }
     }
 

@@ -118,7 +118,9 @@ impl Shard {
                 self.follow_journal_standing(node, standing);
                 match standing {
                     Standing::Serving => self.memory.drained.remove(&node),
-                    Standing::Draining | Standing::Decommissioned => self.memory.drained.insert(node),
+                    Standing::Draining | Standing::Stopping | Standing::Decommissioned => {
+                        self.memory.drained.insert(node)
+                    }
                 };
             }
             FeedChange::Retired(node) => self.follow_retirement(node),

@@ -44,7 +44,7 @@ pub(super) async fn check(locator: &str, credentials: Option<&Path>, timeout: Du
     if trust.identity().is_some_and(|it| !it.is(Role::Admin) && (it.is(Role::Reader) || it.is(Role::Writer))) {
         return Box::pin(as_client::check(&cluster, &trust, timeout, findings)).await;
     }
-    let (metas, answers) = admin::status_of_present(&trust, &cluster.metas, timeout).await;
+    let (metas, answers) = admin::status_for_health(&trust, &cluster.metas, timeout).await;
     if let Err(error) = admin::check_permitted(&answers) {
         findings.push(Finding::warn("cluster", error, admin::ADMINISTRATOR));
         return;

@@ -1,0 +1,147 @@
+//! Checks that a data node with `cache.drain_timeout` keeps the cache through its stop, and never waits in vain.
+
+use crate::duplicates::ready;
+use quarry_client::{Namespace, Pin};
+use quarry_tests::{Member, Signal, TestCluster, cluster::create_namespace, seed::pattern, soon};
+use quarry_wire::key::Key;
+use std::{cell::Cell, time::Duration};
+
+const REGION_BYTES: u64 = 32 << 20;
+const VALUE_BYTES: usize = 250_000;
+/// In slots of 256 KiB, these fill half of three nodes.
+const VALUES: u64 = 192;
+
+/// The harness fails a stop that takes 30 s, so no test passes by waiting for a `timeout` of minutes.
+async fn start(timeout: &str) -> TestCluster {
+    TestCluster::start_configured(&[("cache.drain_timeout", timeout)], |spec| {
+        (spec.metas, spec.data_nodes, spec.raft.shards, spec.region_bytes) = (1, 3, 2, vec![REGION_BYTES]);
+        spec.node_silence_ms = 120_000;
+    })
+    .await
+}
+
+fn assert_logged(cluster: &TestCluster, node: Member, text: &str) {
+    let log = std::fs::read_to_string(cluster.log_file(node)).unwrap();
+    assert!(log.contains(text), "{log}");
+}
+
+async fn assert_readable(values: &Namespace, index: u64) {
+    let value = values.get(format!("value-{index}")).await.unwrap();
+    assert!(value.is_some_and(|value| value.bytes == pattern(index, VALUE_BYTES)), "value {index} is lost");
+}
+
+/// Returns a node whose drain cannot end while the returned pin lives.
+async fn pinned_node(cluster: &TestCluster) -> (Member, Pin) {
+    let values = create_namespace(&cluster.patient_client().await, 1, None).await;
+    values.put("key", "value").await.unwrap();
+    let pin = values.pin(&[Key::new("key".to_owned()).unwrap()], Duration::from_secs(300)).await.unwrap();
+    let node = cluster.raw().await.copies(values.info().id, "key").await[0].region.node.0;
+    (Member::Data(node), pin)
+}
+
+/// Tells `node` to stop, by the signal after which the harness does not wait for the exit.
+async fn begin_stop(cluster: &mut TestCluster, node: Member) {
+    cluster.kill(node, Signal::INT).await.unwrap();
+    soon("the node drains", async || {
+        cluster.raft_admin(&["health"]).await.stdout.contains("is stopping").then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn stopping_every_node_in_turn_fails_no_call_and_keeps_a_half_full_cache() {
+    let mut cluster = start("4m").await;
+    let values = create_namespace(&cluster.patient_client().await, 1, None).await;
+    for index in 0..VALUES {
+        values.put(format!("value-{index}"), pattern(index, VALUE_BYTES)).await.unwrap();
+    }
+
+    let is_done = Cell::new(false);
+    let restart = async {
+        for node in cluster.data_nodes() {
+            assert!(cluster.kill(node, Signal::TERM).await.unwrap().unwrap().success());
+            assert_logged(&cluster, node, "drain complete");
+            cluster.restart(node).unwrap();
+            ready(&cluster.address(node)).await;
+        }
+        is_done.set(true);
+    };
+    let load = async {
+        let mut written = 0;
+        while !is_done.get() {
+            assert_readable(&values, written % VALUES).await;
+            values.put(format!("later-{written}"), "value").await.unwrap();
+            written += 1;
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+        written
+    };
+    let ((), written) = tokio::join!(restart, load);
+
+    for index in 0..VALUES {
+        assert_readable(&values, index).await;
+    }
+    for index in 0..written {
+        assert!(values.get(format!("later-{index}")).await.unwrap().is_some(), "later value {index} is lost");
+    }
+}
+
+#[tokio::test]
+async fn a_node_is_ready_during_its_drain_and_serves_again_after_a_crash_in_it() {
+    let mut cluster = start("4m").await;
+    let (node, _pin) = pinned_node(&cluster).await;
+    begin_stop(&mut cluster, node).await;
+    ready(&cluster.address(node)).await;
+
+    cluster.restart(node).unwrap();
+    ready(&cluster.address(node)).await;
+    let listed = cluster.raft_admin(&["node", "list"]).await.expect_success();
+    assert!(listed["data_nodes"].as_array().unwrap().iter().all(|row| row["state"] != "draining"), "{listed}");
+}
+
+#[tokio::test]
+async fn a_drain_ends_when_all_other_nodes_stop_too() {
+    let mut cluster = start("4m").await;
+    let (node, _pin) = pinned_node(&cluster).await;
+    begin_stop(&mut cluster, node).await;
+    for other in cluster.data_nodes().into_iter().filter(|other| *other != node) {
+        cluster.kill(other, Signal::INT).await.unwrap();
+    }
+    let mut ended = Vec::new();
+    soon("all data nodes have stopped", async || {
+        ended.extend(cluster.ended().unwrap());
+        (ended.len() == 3).then_some(())
+    })
+    .await;
+    assert_logged(&cluster, node, "no other data node serves");
+}
+
+#[tokio::test]
+async fn a_drain_ends_at_its_timeout() {
+    let mut cluster = start("500ms").await;
+    let (node, _pin) = pinned_node(&cluster).await;
+    cluster.kill(node, Signal::TERM).await.unwrap();
+    assert_logged(&cluster, node, "cache.drain_timeout has passed");
+}
+
+#[tokio::test]
+async fn a_drain_ends_at_a_second_signal_and_is_skipped_without_a_leader() {
+    let mut cluster = start("4m").await;
+    let (node, _pin) = pinned_node(&cluster).await;
+    begin_stop(&mut cluster, node).await;
+    cluster.kill(node, Signal::TERM).await.unwrap();
+    assert_logged(&cluster, node, "a second signal");
+
+    cluster.kill(Member::Meta(1), Signal::KILL).await.unwrap();
+    let other = cluster.data_nodes().into_iter().find(|other| *other != node).unwrap();
+    cluster.kill(other, Signal::TERM).await.unwrap();
+    assert_logged(&cluster, other, "drain skipped");
+}
+
+#[tokio::test]
+async fn a_node_with_a_disk_tier_does_not_drain() {
+    let settings = [("cache.drain_timeout", "4m"), ("cache.size", "64MiB")];
+    let mut cluster = TestCluster::start_configured(&settings, |spec| spec.metas = 1).await;
+    let (node, _pin) = pinned_node(&cluster).await;
+    assert!(cluster.kill(node, Signal::TERM).await.unwrap().unwrap().success());
+}
