@@ -1,6 +1,9 @@
+# Generated from deploy/helm/quarry by deploy/kubernetes/generate.
 apiVersion: v1
 kind: Pod
-metadata: { name: quarry-admin, labels: { app.kubernetes.io/component: admin } }
+metadata:
+  name: quarry-admin
+  labels: { app.kubernetes.io/name: quarry, app.kubernetes.io/part-of: quarry, app.kubernetes.io/component: admin }
 spec:
   terminationGracePeriodSeconds: 1
   automountServiceAccountToken: false
@@ -13,11 +16,11 @@ spec:
     seccompProfile: { type: RuntimeDefault }
   containers:
     - name: admin
-      image: quarry
       command: [sleep, infinity]
       env:
         - { name: QUARRY_CLUSTER, value: /etc/quarry/cluster/cluster.toml }
         - { name: QUARRY_CREDENTIALS, value: /etc/quarry/keys/admin.pem }
+      image: quarry
       volumeMounts:
         - { name: cluster, mountPath: /etc/quarry/cluster, readOnly: true }
         - { name: keys, mountPath: /etc/quarry/keys, readOnly: true }
@@ -25,7 +28,8 @@ spec:
       securityContext:
         allowPrivilegeEscalation: false
         readOnlyRootFilesystem: true
-        capabilities: { drop: [ALL] }
+        capabilities:
+          drop: [ALL]
   volumes:
     - { name: cluster, configMap: { name: quarry-cluster } }
     - { name: keys, secret: { secretName: quarry-admin, defaultMode: 0440 } }

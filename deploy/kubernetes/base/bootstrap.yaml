@@ -1,12 +1,17 @@
+# Generated from deploy/helm/quarry by deploy/kubernetes/generate.
 # Bootstraps the cluster once its meta nodes are up. Repeating it has no effect.
 apiVersion: batch/v1
 kind: Job
-metadata: { name: quarry-bootstrap, labels: { app.kubernetes.io/component: bootstrap } }
+metadata:
+  name: quarry-bootstrap
+  labels: { app.kubernetes.io/name: quarry, app.kubernetes.io/part-of: quarry, app.kubernetes.io/component: bootstrap }
 spec:
   backoffLimit: 10
-  ttlSecondsAfterFinished: 86400
+  # A Job cannot be changed, so it must be gone before another image is applied.
+  ttlSecondsAfterFinished: 0
   template:
-    metadata: { labels: { app.kubernetes.io/component: bootstrap } }
+    metadata:
+      labels: { app.kubernetes.io/name: quarry, app.kubernetes.io/part-of: quarry, app.kubernetes.io/component: bootstrap }
     spec:
       restartPolicy: OnFailure
       automountServiceAccountToken: false
@@ -19,9 +24,9 @@ spec:
         seccompProfile: { type: RuntimeDefault }
       containers:
         - name: bootstrap
-          image: quarry
           command: [raft-admin, bootstrap]
           args: [--plan, /etc/quarry/cluster/bootstrap.toml, --credentials, /etc/quarry/keys/admin.pem, --timeout, 300s]
+          image: quarry
           volumeMounts:
             - { name: cluster, mountPath: /etc/quarry/cluster, readOnly: true }
             - { name: keys, mountPath: /etc/quarry/keys, readOnly: true }
@@ -29,7 +34,8 @@ spec:
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
-            capabilities: { drop: [ALL] }
+            capabilities:
+              drop: [ALL]
       volumes:
         - { name: cluster, configMap: { name: quarry-cluster } }
         - { name: keys, secret: { secretName: quarry-admin, defaultMode: 0440 } }

@@ -1,42 +1,51 @@
-# The data nodes. A restarted pod loses its memory and recovers its durable values from the journal on its volume.
-apiVersion: v1
-kind: Service
-metadata: { name: quarry-datanode, labels: { app.kubernetes.io/component: datanode } }
-spec:
-  clusterIP: None
-  # Clients discover data nodes through the meta nodes and connect to each by name.
-  publishNotReadyAddresses: true
-  selector: { app.kubernetes.io/component: datanode }
-  ports:
-    - { name: grpc, port: 7500, targetPort: grpc }
-    - { name: admin, port: 7501, targetPort: admin }
----
+# Generated from deploy/helm/quarry by deploy/kubernetes/generate.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata: { name: quarry-datanode }
 spec:
   maxUnavailable: 1
-  selector: { matchLabels: { app.kubernetes.io/component: datanode } }
+  selector:
+    matchLabels: { app.kubernetes.io/name: quarry, app.kubernetes.io/part-of: quarry, app.kubernetes.io/component: datanode }
+---
+# The data nodes. A restarted pod loses its memory and recovers its durable values from the journal on its volume.
+apiVersion: v1
+kind: Service
+metadata:
+  name: quarry-datanode
+  labels: { app.kubernetes.io/name: quarry, app.kubernetes.io/part-of: quarry, app.kubernetes.io/component: datanode }
+spec:
+  clusterIP: None
+  # Clients discover data nodes through the meta nodes and connect to each by name, also while its pod terminates.
+  publishNotReadyAddresses: true
+  selector: { app.kubernetes.io/name: quarry, app.kubernetes.io/part-of: quarry, app.kubernetes.io/component: datanode }
+  ports:
+    - { name: grpc, port: 7500, targetPort: grpc }
+    - { name: admin, port: 7501, targetPort: admin }
 ---
 apiVersion: apps/v1
 kind: StatefulSet
-metadata: { name: quarry-datanode }
+metadata:
+  name: quarry-datanode
+  labels: { app.kubernetes.io/name: quarry, app.kubernetes.io/part-of: quarry, app.kubernetes.io/component: datanode }
 spec:
   serviceName: quarry-datanode
   replicas: 3
   podManagementPolicy: Parallel
-  # Updates restart one pod at a time, without a drain. To keep cache values that have one copy, use OnDelete and the
-  # rolling restart of docs/operate/kubernetes.md.
+  # Updates restart one pod at a time, and each node drains itself first.
   updateStrategy: { type: RollingUpdate }
-  # The time for a restarted node to report its journal and regain its cache copies, at repair.rate (100 MiB/s per
-  # shard). Raise it with the node's memory.
+  # The time for a restarted node to report its journal, and for repair to replace the copies that were not moved.
   minReadySeconds: 30
-  selector: { matchLabels: { app.kubernetes.io/component: datanode } }
+  selector:
+    matchLabels: { app.kubernetes.io/name: quarry, app.kubernetes.io/part-of: quarry, app.kubernetes.io/component: datanode }
   template:
-    metadata: { labels: { app.kubernetes.io/component: datanode } }
+    metadata:
+      labels:
+        app.kubernetes.io/component: datanode
+        app.kubernetes.io/name: quarry
+        app.kubernetes.io/part-of: quarry
     spec:
-      # SIGTERM stops the node within 10 s, plus cache.stop_timeout (15 s) with a disk tier. The rest is a margin.
-      terminationGracePeriodSeconds: 45
+      # SIGTERM stops the node within cache.drain_timeout plus 10 s. The rest is a margin.
+      terminationGracePeriodSeconds: 300
       automountServiceAccountToken: false
       enableServiceLinks: false
       securityContext:
@@ -50,15 +59,16 @@ spec:
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
             - topologyKey: kubernetes.io/hostname
-              labelSelector: { matchLabels: { app.kubernetes.io/component: datanode } }
+              labelSelector:
+                matchLabels: { app.kubernetes.io/name: quarry, app.kubernetes.io/part-of: quarry, app.kubernetes.io/component: datanode }
           preferredDuringSchedulingIgnoredDuringExecution:
             - weight: 100
               podAffinityTerm:
                 topologyKey: topology.kubernetes.io/zone
-                labelSelector: { matchLabels: { app.kubernetes.io/component: datanode } }
-      # The ordinal selects the node: quarry-datanode-0 is node 101. The Secret holds all pods' keys, and the node
-      # receives only its own.
+                labelSelector:
+                  matchLabels: { app.kubernetes.io/name: quarry, app.kubernetes.io/part-of: quarry, app.kubernetes.io/component: datanode }
       initContainers:
+        # Links to the keys of this pod's node. Through a link, the running node sees renewed credentials.
         - name: identity
           image: quarry
           env:
@@ -66,23 +76,39 @@ spec:
           command: [/bin/bash, -euc]
           args:
             - |
-              node=$(( ${POD_NAME##*-} + 101 ))
-              umask 077
+              keys=/etc/quarry/keys
+              node=
+              if [ -e "$keys/$POD_NAME" ]; then
+                node=$(< "$keys/$POD_NAME")
+              elif [ ! -e "$keys/${POD_NAME%-*}-0" ]; then
+                # This Secret maps no pod to a node, so the ordinal selects it.
+                node=data-$(( ${POD_NAME##*-} + 101 ))
+              fi
               for file in node.key tls.pem; do
-                cat "/etc/quarry/keys/data-$node.$file" > "/run/quarry/$file"
+                if [ ! -e "$keys/$node.$file" ]; then
+                  echo "no keys for $POD_NAME: run quarry cluster files --kubernetes --data-nodes N, and apply its Secrets" >&2
+                  exit 1
+                fi
+                ln -sf "$keys/$node.$file" "/run/quarry/$file"
               done
+              echo "$POD_NAME is $node"
+          terminationMessagePolicy: FallbackToLogsOnError
           volumeMounts:
             - { name: keys, mountPath: /etc/quarry/keys, readOnly: true }
             - { name: run, mountPath: /run/quarry }
           resources: { requests: { cpu: 10m, memory: 16Mi }, limits: { memory: 64Mi } }
-          securityContext: &locked
+          securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
-            capabilities: { drop: [ALL] }
+            capabilities:
+              drop: [ALL]
       containers:
         - name: quarry
           image: quarry
-          args: [datanode, --config, /etc/quarry/config/config.toml]
+          args:
+            - datanode
+            - --config
+            - /etc/quarry/config/config.toml
           env:
             - { name: POD_NAME, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
             - { name: POD_NAMESPACE, valueFrom: { fieldRef: { fieldPath: metadata.namespace } } }
@@ -98,7 +124,7 @@ spec:
               valueFrom: { fieldRef: { fieldPath: "metadata.labels['topology.kubernetes.io/zone']" } }
           # The AWS_* or AZURE_* variables for origins. A change needs a pod restart.
           envFrom:
-            - secretRef: { name: quarry-origin, optional: true }
+            - secretRef: { name: "quarry-origin", optional: true }
           ports:
             - { name: grpc, containerPort: 7500 }
             - { name: admin, containerPort: 7501 }
@@ -111,16 +137,21 @@ spec:
             - { name: cluster, mountPath: /etc/quarry/cluster, readOnly: true }
             - { name: run, mountPath: /run/quarry, readOnly: true }
             - { name: data, mountPath: /var/lib/quarry }
+            - { name: keys, mountPath: /etc/quarry/keys, readOnly: true }
           resources:
             requests: { cpu: "1", memory: 2Gi }
             limits: { memory: 2Gi }
-          securityContext: *locked
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities:
+              drop: [ALL]
       volumes:
         - { name: config, configMap: { name: quarry-datanode-config } }
         - { name: cluster, configMap: { name: quarry-cluster } }
         - { name: keys, secret: { secretName: quarry-datanode-keys, defaultMode: 0440 } }
         - { name: run, emptyDir: { medium: Memory, sizeLimit: 1Mi } }
-  # The claims outlive their pods. Each must be larger than journal.size plus origin.cache in datanode.toml.
+  # The claims outlive their pods. Each must be larger than journal.size plus origin.cache.
   volumeClaimTemplates:
     - metadata: { name: data }
       spec:

@@ -9,7 +9,9 @@ labels:
 configMapGenerator:
   - name: quarry-meta-config
     files: [config.toml=meta.toml]
+    options: { labels: { app.kubernetes.io/component: meta } }
   - name: quarry-datanode-config
     files: [config.toml=datanode.toml]
+    options: { labels: { app.kubernetes.io/component: datanode } }
 images:
-  - { name: quarry, newName: localhost/quarry, newTag: latest }
+  - { name: quarry, newName: localhost/quarry, newTag: 0.4.0 }

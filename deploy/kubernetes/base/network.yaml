@@ -1,7 +1,7 @@
+# Generated from deploy/helm/quarry by deploy/kubernetes/generate.
 # Network policies. Control calls are authenticated but one-sided operations are not, so clients need the label
 # quarry.io/client to reach data node memory. The admin ports are unauthenticated, and open only to pods labelled
-# quarry.io/monitoring and to the meta nodes, for their status pages. Selectors for external pods use matchExpressions,
-# because kustomize adds Quarry's labels to every matchLabels.
+# quarry.io/monitoring and to the meta nodes, for their status pages.
 #
 # Egress is not restricted. If another policy denies it, allow the data nodes to reach DNS, their origins (port 443)
 # and the endpoint that issues their credentials.
@@ -9,15 +9,17 @@ apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: { name: quarry-meta }
 spec:
-  podSelector: { matchLabels: { app.kubernetes.io/component: meta } }
+  podSelector:
+    matchLabels: { app.kubernetes.io/name: quarry, app.kubernetes.io/part-of: quarry, app.kubernetes.io/component: meta }
   policyTypes: [Ingress]
   ingress:
     - from:
-        - podSelector: { matchLabels: { app.kubernetes.io/part-of: quarry } }
+        - podSelector: { matchLabels: { app.kubernetes.io/name: quarry, app.kubernetes.io/part-of: quarry } }
         - podSelector: { matchExpressions: [{ key: quarry.io/client, operator: In, values: ["true"] }] }
       ports: [{ port: grpc }]
     - from:
-        - podSelector: { matchLabels: { app.kubernetes.io/component: meta } }
+        - podSelector:
+            matchLabels: { app.kubernetes.io/name: quarry, app.kubernetes.io/part-of: quarry, app.kubernetes.io/component: meta }
         - podSelector: { matchExpressions: [{ key: quarry.io/monitoring, operator: In, values: ["true"] }] }
           namespaceSelector: {}
       ports: [{ port: admin }]
@@ -26,16 +28,18 @@ apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: { name: quarry-datanode }
 spec:
-  podSelector: { matchLabels: { app.kubernetes.io/component: datanode } }
+  podSelector:
+    matchLabels: { app.kubernetes.io/name: quarry, app.kubernetes.io/part-of: quarry, app.kubernetes.io/component: datanode }
   policyTypes: [Ingress]
   ingress:
     - from:
-        - podSelector: { matchLabels: { app.kubernetes.io/part-of: quarry } }
+        - podSelector: { matchLabels: { app.kubernetes.io/name: quarry, app.kubernetes.io/part-of: quarry } }
         - podSelector: { matchExpressions: [{ key: quarry.io/client, operator: In, values: ["true"] }] }
-      # The range is fabric.ports of datanode.toml. The network plugin must support endPort.
+      # The range is the data nodes' fabric.ports. The network plugin must support endPort.
       ports: [{ port: grpc }, { port: 7600, endPort: 7999 }]
     - from:
-        - podSelector: { matchLabels: { app.kubernetes.io/component: meta } }
+        - podSelector:
+            matchLabels: { app.kubernetes.io/name: quarry, app.kubernetes.io/part-of: quarry, app.kubernetes.io/component: meta }
         - podSelector: { matchExpressions: [{ key: quarry.io/monitoring, operator: In, values: ["true"] }] }
           namespaceSelector: {}
       ports: [{ port: admin }]

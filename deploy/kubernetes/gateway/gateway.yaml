@@ -1,29 +1,55 @@
-# The gateways keep no state, so any pod serves any request. For HTTPS, add a certificate to the Secret and name it
-# with --tls-certificate and --tls-key.
-apiVersion: v1
-kind: Service
-metadata: { name: quarry-gateway, labels: { app.kubernetes.io/component: gateway } }
+# Generated from deploy/helm/quarry by deploy/kubernetes/generate.
+# S3 clients need a label of their own: quarry.io/client would also open the data nodes' memory to them.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: { name: quarry-gateway }
 spec:
-  selector: { app.kubernetes.io/component: gateway }
-  ports:
-    - { name: s3, port: 9000, targetPort: s3 }
-    - { name: admin, port: 9001, targetPort: admin }
+  podSelector:
+    matchLabels: { app.kubernetes.io/name: quarry, app.kubernetes.io/part-of: quarry, app.kubernetes.io/component: gateway }
+  policyTypes: [Ingress]
+  ingress:
+    - from:
+        - podSelector: { matchExpressions: [{ key: quarry.io/s3-client, operator: In, values: ["true"] }] }
+          namespaceSelector: {}
+      ports: [{ port: s3 }]
+    - from:
+        - podSelector: { matchExpressions: [{ key: quarry.io/monitoring, operator: In, values: ["true"] }] }
+          namespaceSelector: {}
+      ports: [{ port: admin }]
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata: { name: quarry-gateway }
 spec:
   maxUnavailable: 1
-  selector: { matchLabels: { app.kubernetes.io/component: gateway } }
+  selector:
+    matchLabels: { app.kubernetes.io/name: quarry, app.kubernetes.io/part-of: quarry, app.kubernetes.io/component: gateway }
+---
+# The gateways keep no state, so any pod serves any request. For HTTPS, add a certificate to the Secret and name it
+# with --tls-certificate and --tls-key.
+apiVersion: v1
+kind: Service
+metadata:
+  name: quarry-gateway
+  labels: { app.kubernetes.io/name: quarry, app.kubernetes.io/part-of: quarry, app.kubernetes.io/component: gateway }
+spec:
+  selector: { app.kubernetes.io/name: quarry, app.kubernetes.io/part-of: quarry, app.kubernetes.io/component: gateway }
+  ports:
+    - { name: s3, port: 9000, targetPort: s3 }
+    - { name: admin, port: 9001, targetPort: admin }
 ---
 apiVersion: apps/v1
 kind: Deployment
-metadata: { name: quarry-gateway }
+metadata:
+  name: quarry-gateway
+  labels: { app.kubernetes.io/name: quarry, app.kubernetes.io/part-of: quarry, app.kubernetes.io/component: gateway }
 spec:
   replicas: 2
-  selector: { matchLabels: { app.kubernetes.io/component: gateway } }
+  selector:
+    matchLabels: { app.kubernetes.io/name: quarry, app.kubernetes.io/part-of: quarry, app.kubernetes.io/component: gateway }
   template:
-    metadata: { labels: { app.kubernetes.io/component: gateway } }
+    metadata:
+      labels: { app.kubernetes.io/name: quarry, app.kubernetes.io/part-of: quarry, app.kubernetes.io/component: gateway }
     spec:
       terminationGracePeriodSeconds: 75
       automountServiceAccountToken: false
@@ -60,24 +86,8 @@ spec:
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
-            capabilities: { drop: [ALL] }
+            capabilities:
+              drop: [ALL]
       volumes:
         - { name: cluster, configMap: { name: quarry-cluster } }
-        - { name: keys, secret: { secretName: quarry-gateway, defaultMode: 0440 } }
----
-# S3 clients need a label of their own: quarry.io/client would also open the data nodes' memory to them.
-apiVersion: networking.k8s.io/v1
-kind: NetworkPolicy
-metadata: { name: quarry-gateway }
-spec:
-  podSelector: { matchLabels: { app.kubernetes.io/component: gateway } }
-  policyTypes: [Ingress]
-  ingress:
-    - from:
-        - podSelector: { matchExpressions: [{ key: quarry.io/s3-client, operator: In, values: ["true"] }] }
-          namespaceSelector: {}
-      ports: [{ port: s3 }]
-    - from:
-        - podSelector: { matchExpressions: [{ key: quarry.io/monitoring, operator: In, values: ["true"] }] }
-          namespaceSelector: {}
-      ports: [{ port: admin }]
+        - { name: keys, secret: { secretName: "quarry-gateway", defaultMode: 0440 } }

@@ -74,6 +74,11 @@ pub(crate) fn run(root: &Path, args: &DeployArgs) -> Result<String, DeployError>
     } else {
         skipped.push("kubectl");
     }
+    if is_installed("helm") {
+        chart(root, &args.dir, &tools)?;
+    } else {
+        skipped.push("helm");
+    }
     if args.manifests {
         return Ok(summary(&skipped));
     }
@@ -119,17 +124,31 @@ fn manifests(root: &Path, dir: &Path, tools: &Path, binaries: &Path) -> Result<(
     let mut init = Command::new(overlays.join("example/init"));
     execute("deploy/kubernetes/overlays/example/init", init.env("QUARRY", binaries.join("quarry")))?;
     for (overlay, folder) in OVERLAYS {
-        let path = work.join(format!("{overlay}.yaml"));
-        let file = fs::File::create(&path).map_err(|source| DeployError::Io { path: path.clone(), source })?;
         let mut kubectl = Command::new("kubectl");
-        execute("kubectl kustomize", kubectl.arg("kustomize").arg(work.join("kubernetes").join(folder)).stdout(file))?;
-        let mut validate = Command::new(tools.join("bin/kubernetes-validate"));
-        execute("kubernetes-validate", validate.args(["--strict", "--quiet"]).arg(&path))?;
+        kubectl.arg("kustomize").arg(work.join("kubernetes").join(folder));
+        validate("kubectl kustomize", &mut kubectl, &work.join(format!("{overlay}.yaml")), tools)?;
     }
     for rendered in ["example.yaml", "disk-tier.yaml"] {
         let mut nodes = Command::new(tools.join("bin/python"));
         nodes.arg(work.join("kubernetes/try_nodes.py")).arg(work.join(rendered)).arg(binaries);
         execute("deploy/kubernetes/try_nodes.py", &mut nodes)?;
     }
+    Ok(())
+}
+
+/// Validates the chart with all its options, except the monitor, whose schema is not part of Kubernetes.
+fn chart(root: &Path, dir: &Path, tools: &Path) -> Result<(), DeployError> {
+    let mut helm = Command::new("helm");
+    helm.current_dir(root.join("deploy/helm"));
+    helm.args(["template", "./quarry", "--values", "all-options.yaml", "--set", "podMonitor.enabled=false"]);
+    validate("helm template", &mut helm, &dir.join("chart.yaml"), tools)
+}
+
+/// Writes the manifests that `render` prints to `path`, and checks them against the API schemas.
+fn validate(name: &'static str, render: &mut Command, path: &Path, tools: &Path) -> Result<(), DeployError> {
+    let file = fs::File::create(path).map_err(|source| DeployError::Io { path: path.to_owned(), source })?;
+    execute(name, render.stdout(file))?;
+    let mut validator = Command::new(tools.join("bin/kubernetes-validate"));
+    execute("kubernetes-validate", validator.args(["--strict", "--quiet"]).arg(path))?;
     Ok(())
 }

@@ -31,3 +31,12 @@ secretGenerator:
       - data-103.tls.pem=files/data-103/tls.pem
   - name: quarry-admin
     files: [files/admin.pem]
+# Add the namespaces of your engines to the last line. Their pods need the label quarry.io/client: "true".
+patches:
+  - target: { kind: NetworkPolicy, name: quarry-(meta|datanode) }
+    patch: |
+      - op: add
+        path: /spec/ingress/0/from/-
+        value:
+          podSelector: { matchExpressions: [{ key: quarry.io/client, operator: In, values: ["true"] }] }
+          namespaceSelector: { matchExpressions: [{ key: kubernetes.io/metadata.name, operator: In, values: [quarry] }] }

@@ -26,4 +26,4 @@ patches:
   - target: { kind: NetworkPolicy, name: quarry-meta }
     patch: |
       - { op: test, path: /spec/ingress/0/ports/0/port, value: grpc }
-      - { op: add, path: /spec/ingress/0/from/-, value: { ipBlock: { cidr: 10.0.0.0/16 } } }
+      - { op: add, path: /spec/ingress/0/from/2, value: { ipBlock: { cidr: 10.0.0.0/16 } } }

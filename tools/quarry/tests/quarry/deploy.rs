@@ -151,6 +151,83 @@ fn kustomize_builds_the_manifests() {
 }
 
 #[test]
+fn the_generated_manifests_are_current() {
+    assert_success(&tool("bash", &["deploy/kubernetes/generate", "--check"], &root()));
+}
+
+#[test]
+fn the_manifests_name_the_image_of_this_release() {
+    for (file, before) in [
+        ("helm/quarry/Chart.yaml", "appVersion: "),
+        ("kubernetes/base/kustomization.yaml", "newTag: "),
+        ("kubernetes/admin/kustomization.yaml", "newTag: "),
+        ("kubernetes/gateway/kustomization.yaml", "newTag: "),
+        ("kubernetes/engines/clients.yaml", "quarry:"),
+        ("kubernetes/engines/vllm.yaml", "quarry-vllm:"),
+    ] {
+        let expected = format!("{before}{}", env!("CARGO_PKG_VERSION"));
+        assert!(read(&format!("deploy/{file}")).contains(&expected), "{file} lacks {expected}");
+    }
+}
+
+/// Runs the init container's script for a data node's pod, with `keys` and `run` in `dir` as its mounts.
+fn link_keys(dir: &Path, pod: &str) -> Output {
+    let manifest = read("deploy/kubernetes/base/datanode.yaml");
+    let (_, rest) = manifest.split_once("- |\n").unwrap();
+    let (script, _) = rest.split_once("terminationMessagePolicy").unwrap();
+    let script = script.replace("/etc/quarry", "$PWD").replace("/run/quarry", "run");
+    Command::new("bash").args(["-euc", &script]).env("POD_NAME", pod).current_dir(dir).output().unwrap()
+}
+
+#[test]
+fn a_pod_follows_the_keys_of_its_own_node_and_takes_no_others() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    fs::create_dir(dir.join("keys")).unwrap();
+    fs::create_dir(dir.join("run")).unwrap();
+    let set_entry = |name: &str, text: &str| fs::write(dir.join("keys").join(name), text).unwrap();
+    let credentials = || fs::read_to_string(dir.join("run/tls.pem")).unwrap();
+    for node in ["data-101", "data-102"] {
+        set_entry(&format!("{node}.node.key"), node);
+        set_entry(&format!("{node}.tls.pem"), node);
+    }
+
+    // The Secrets of release 0.3.0 map no pod.
+    assert_success(&link_keys(dir, "quarry-datanode-0"));
+    assert_eq!(credentials(), "data-101");
+
+    set_entry("quarry-datanode-0", "data-102");
+    assert_success(&link_keys(dir, "quarry-datanode-0"));
+    assert_eq!(credentials(), "data-102");
+    set_entry("data-102.tls.pem", "renewed");
+    assert_eq!(credentials(), "renewed");
+
+    // By its ordinal, this pod would be node 102 as well.
+    let refused = link_keys(dir, "quarry-datanode-1");
+    assert!(!refused.status.success());
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("no keys for quarry-datanode-1"));
+}
+
+#[test]
+#[ignore = "needs helm"]
+fn helm_accepts_all_options_and_names_a_mistaken_value() {
+    let lint = ["lint", "--strict", "deploy/helm/quarry", "--values", "deploy/helm/all-options.yaml"];
+    assert_success(&tool("helm", &lint, &root()));
+    for (mistake, named) in [
+        ("datanode.replica=4", "replica"),
+        ("datanode.memory=16GB", "memory"),
+        ("namespaces.kv.copies=4", "copies"),
+        ("image.repository=quarry:1", "repository"),
+        ("rdma.enabled=true", "rdma.rails"),
+        ("datanode.settings.memory.region_bytes=8GiB", "datanode.memory"),
+    ] {
+        let output = tool("helm", &["template", "deploy/helm/quarry", "--set", mistake], &root());
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(!output.status.success() && error.contains(named), "{mistake}: {error}");
+    }
+}
+
+#[test]
 fn every_example_configuration_is_valid_with_generated_keys() {
     let dir = tempfile::tempdir().unwrap();
     let files = dir.path().join("files");

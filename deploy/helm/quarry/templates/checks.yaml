@@ -1,0 +1,42 @@
+{{- /* Refuses the mistakes that the schema cannot see, before anything changes. It renders nothing. */}}
+
+{{- if and .Values.rdma.enabled (not (and .Values.rdma.rails .Values.rdma.hostSubnets)) }}
+  {{- fail "rdma.enabled needs rdma.rails, which selects the cards, and rdma.hostSubnets, which the meta nodes admit" }}
+{{- end }}
+
+{{- $account := .Values.origin.serviceAccount }}
+{{- if and $account.annotations (not $account.create) }}
+  {{- fail "origin.serviceAccount.annotations needs origin.serviceAccount.create" }}
+{{- end }}
+
+{{- /* Other values depend on these settings, so each has a value of its own. */}}
+{{- $owned := dict "memory.region_bytes" "datanode.memory" "cache.drain_timeout" "datanode.drainSeconds" }}
+{{- range $section, $settings := .Values.datanode.settings }}
+  {{- range $key, $_ := $settings }}
+    {{- with get $owned (print $section "." $key) }}
+      {{- fail (printf "set %s instead of datanode.settings.%s.%s" . $section $key) }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+
+{{- /* The tag in an installed StatefulSet. */}}
+{{- define "quarry.installedTag" -}}
+{{ (first .spec.template.spec.containers).image | base | splitList ":" | rest | join ":" }}
+{{- end }}
+
+{{- /* While data nodes serve, one role changes its release at a time. Under `helm template`, lookups find nothing. */}}
+{{- $meta := lookup "apps/v1" "StatefulSet" .Release.Namespace "quarry-meta" }}
+{{- $data := lookup "apps/v1" "StatefulSet" .Release.Namespace "quarry-datanode" }}
+{{- if and $meta (dig "status" "readyReplicas" 0 $data) }}
+  {{- $old := include "quarry.installedTag" $data }}
+  {{- $new := include "quarry.tag" . }}
+  {{- $metaTag := include "quarry.metaTag" . }}
+  {{- if ne $old $new }}
+    {{- if ne $metaTag (include "quarry.installedTag" $meta) }}
+      {{- fail (printf "this would change the image of meta nodes and data nodes at once. Upgrade the meta nodes first, with --set image.tag=%s,meta.image.tag=%s. To go back to an older release, swap those two tags" $old $new) }}
+    {{- end }}
+    {{- if and (eq $new $metaTag) (lt (dig "status" "updatedReplicas" 0 $meta | int) (int $meta.spec.replicas)) }}
+      {{- fail "some meta nodes still run their old image: wait for `kubectl rollout status statefulset/quarry-meta`" }}
+    {{- end }}
+  {{- end }}
+{{- end }}

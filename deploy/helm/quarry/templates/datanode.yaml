@@ -1,0 +1,129 @@
+{{- $tag := include "quarry.tag" . }}
+{{- $regions := include "quarry.mib" .Values.datanode.memory }}
+{{- $margin := .Values.datanode.memoryMargin | default (printf "%dGiB" (add1 (div $regions 65536))) }}
+{{- $memory := include "quarry.quantity" (add $regions (include "quarry.mib" $margin)) }}
+{{- $origin := .Values.origin }}
+{{- $account := $origin.serviceAccount.name | default "quarry-datanode" }}
+{{- $rdma := .Values.rdma }}
+{{- $tier := .Values.diskTier }}
+{{- $storage := .Values.datanode.storage -}}
+# The data nodes. A restarted pod loses its memory and recovers its durable values from the journal on its volume.
+apiVersion: v1
+kind: Service
+metadata:
+  name: quarry-datanode
+  labels: {{ include "quarry.labels" "datanode" }}
+spec:
+  clusterIP: None
+  # Clients discover data nodes through the meta nodes and connect to each by name, also while its pod terminates.
+  publishNotReadyAddresses: true
+  selector: {{ include "quarry.labels" "datanode" }}
+  ports:
+    - { name: grpc, port: 7500, targetPort: grpc }
+    - { name: admin, port: 7501, targetPort: admin }
+---
+{{ include "quarry.budget" "datanode" }}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: quarry-datanode
+  labels: {{ include "quarry.labels" "datanode" }}
+spec:
+  serviceName: quarry-datanode
+  replicas: {{ .Values.datanode.replicas }}
+  podManagementPolicy: Parallel
+  # Updates restart one pod at a time, and each node drains itself first.
+  updateStrategy: { type: RollingUpdate }
+  # The time for a restarted node to report its journal, and for repair to replace the copies that were not moved.
+  minReadySeconds: {{ if .Values.trial }}0{{ else }}{{ .Values.datanode.minReadySeconds }}{{ end }}
+  selector:
+    matchLabels: {{ include "quarry.labels" "datanode" }}
+  template:
+    metadata:
+      labels:
+        {{- merge (include "quarry.labels" "datanode" | fromYaml) ($origin.podLabels | default dict) | toYaml | nindent 8 }}
+      {{- if not .Values.kustomize }}
+      # A new configuration restarts the pods.
+      annotations: { checksum/config: {{ include (print .Template.BasePath "/datanode-config.yaml") . | sha256sum | quote }} }
+      {{- end }}
+    spec:
+      # SIGTERM stops the node within cache.drain_timeout plus 10 s. The rest is a margin.
+      terminationGracePeriodSeconds: {{ add .Values.datanode.drainSeconds 60 }}
+      {{- if or $origin.serviceAccount.create $origin.serviceAccount.name }}
+      serviceAccountName: {{ quote $account }}
+      {{- end }}
+      {{- if $rdma.enabled }}
+      hostNetwork: true
+      dnsPolicy: ClusterFirstWithHostNet
+      {{- end }}
+      {{- include "quarry.pod" (list .Values .Values.datanode) | nindent 6 }}
+      {{- if not .Values.trial }}
+      {{- include "quarry.spread" "datanode" | nindent 6 }}
+      {{- end }}
+      initContainers:
+        {{- include "quarry.identity" (list .Values $tag "data" 101) | nindent 8 }}
+      containers:
+        - name: quarry
+          {{- include "quarry.image" (list .Values $tag) | nindent 10 }}
+          {{- include "quarry.nodeArgs" (list .Values "datanode") | nindent 10 }}
+          env:
+            {{- include "quarry.podVariables" . | nindent 12 }}
+            # The address must be valid for every caller, like those in the bootstrap plan.
+            - { name: QUARRY_NODE__ADVERTISE, value: "$(POD_NAME).quarry-datanode.$(POD_NAMESPACE).svc:7500" }
+            {{- if not $rdma.enabled }}
+            # Clients reach the node's memory at its bind address.
+            - { name: QUARRY_FABRIC__BIND, value: "$(POD_IP)" }
+            {{- end }}
+            # The failure domains over which copies are spread. Kubernetes 1.35 and later copy a machine's zone to its
+            # pods. Without that label, the zone is empty and copies are spread over hosts.
+            - { name: QUARRY_LABELS__HOST, valueFrom: { fieldRef: { fieldPath: {{ ternary "metadata.name" "spec.nodeName" .Values.trial }} } } }
+            - name: QUARRY_LABELS__ZONE
+              valueFrom: { fieldRef: { fieldPath: "metadata.labels['topology.kubernetes.io/zone']" } }
+            {{- range $name, $value := $origin.env }}
+            - { name: {{ quote $name }}, value: {{ quote $value }} }
+            {{- end }}
+          # The AWS_* or AZURE_* variables for origins. A change needs a pod restart.
+          envFrom:
+            - secretRef: { name: {{ quote $origin.secret }}, optional: true }
+          ports:
+            - { name: grpc, containerPort: 7500 }
+            - { name: admin, containerPort: 7501 }
+          {{- include "quarry.nodeProbes" . | nindent 10 }}
+          volumeMounts:
+            {{- include "quarry.nodeMounts" . | nindent 12 }}
+            {{- if $tier.enabled }}
+            - { name: cache, mountPath: /var/cache/quarry }
+            {{- end }}
+            {{- if $origin.folderClaim }}
+            - { name: origin, mountPath: /srv/quarry-origin }
+            {{- end }}
+          resources:
+            {{- include "quarry.requests" (list .Values .Values.datanode.cpu $memory) | nindent 12 }}
+            limits: { memory: {{ $memory }}{{ if $rdma.enabled }}, {{ quote $rdma.resource }}: "1"{{ end }} }
+          {{- include "quarry.unprivileged" . | nindent 10 }}
+              {{- if $rdma.enabled }}
+              add: [IPC_LOCK]
+              {{- end }}
+      volumes:
+        {{- include "quarry.nodeVolumes" (list .Values "datanode") | nindent 8 }}
+        {{- with $origin.folderClaim }}
+        - { name: origin, persistentVolumeClaim: { claimName: {{ quote . }} } }
+        {{- end }}
+  # The claims outlive their pods. Each must be larger than journal.size plus origin.cache.
+  volumeClaimTemplates:
+    - metadata: { name: data }
+      {{- include "quarry.claim" (list .Values $storage.class (include "quarry.mib" $storage.size)) | nindent 6 }}
+    {{- if $tier.enabled }}
+    - metadata: { name: cache }
+      {{- include "quarry.claim" (list .Values $tier.class (div (mul (include "quarry.mib" $tier.size) 11) 10)) | nindent 6 }}
+    {{- end }}
+{{- if $origin.serviceAccount.create }}
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: {{ quote $account }}
+  labels: {{ include "quarry.labels" "datanode" }}
+  annotations: {{ toJson $origin.serviceAccount.annotations }}
+{{- end }}

@@ -1,0 +1,122 @@
+# The guide is docs/operate/kubernetes.md. `quarry cluster files --kubernetes` makes the Secrets, and a file of values
+# with the numbers of nodes and shards and the clients' namespaces. Sizes are written like 512MiB, 16Gi or 1.5TiB.
+
+image:
+  repository: localhost/quarry
+  # By default, the chart's release.
+  tag: ""
+  # By default, Kubernetes pulls an image that the machine lacks, and the tag "latest" at every start.
+  pullPolicy: ""
+  # The names of the Secrets for a private registry.
+  pullSecrets: []
+
+# Lets all pods share one small machine. Such a cluster does not survive the loss of that machine.
+trial: false
+
+# Quarry's namespaces, each with options of `quarry namespace create`, such as
+#   runs: { origin: "s3://my-bucket/runs", upload-rate: 100MiB/s }
+# The chart creates the missing ones, and never changes or deletes one. `kv: null` leaves out the default.
+namespaces:
+  kv: { copies: 1 }
+
+# The other Kubernetes namespaces whose pods may connect. Such a pod needs the label quarry.io/client: "true".
+clientNamespaces: []
+
+meta:
+  replicas: 3
+  # Must match the bootstrap plan.
+  shards: 1
+  image:
+    # Replaces image.tag during an upgrade, in which the meta nodes go first.
+    tag: ""
+  cpu: 500m
+  # The container's memory, from which the metadata budget follows.
+  memory: 2GiB
+  storage: { size: 20GiB, class: "" }
+  # Further settings of docs/reference/configuration.md, such as repair: { rate: 1GiB/s }
+  settings: {}
+  nodeSelector: {}
+  tolerations: []
+
+datanode:
+  replicas: 3
+  cpu: "1"
+  # The memory for values on each node.
+  memory: 1GiB
+  # What the container gets beyond that. By default 1 GiB, and another for every 64 GiB of values.
+  memoryMargin: ""
+  # The journal takes 80% of this claim, and the cache of origins 5%.
+  storage: { size: 20GiB, class: "" }
+  # How long a stopping node may move its cache values to the others. The pod's grace period is a minute longer.
+  drainSeconds: 240
+  # The pause between two pods of a rolling update, in which repair replaces the copies that were not moved.
+  minReadySeconds: 30
+  settings: {}
+  nodeSelector: {}
+  tolerations: []
+
+# The access mode of all claims. Use ReadWriteOnce if your storage driver lacks this one.
+accessMode: ReadWriteOncePod
+
+# How the data nodes reach S3, Azure or a shared folder.
+origin:
+  # An optional Secret with AWS_* or AZURE_* variables.
+  secret: quarry-origin
+  # Variables that are not secret, such as AWS_REGION: eu-west-1
+  env: {}
+  serviceAccount:
+    create: false
+    # An existing account, or the name of the new one, which is quarry-datanode by default.
+    name: ""
+    annotations: {}
+  # Labels of the data nodes' pods, such as azure.workload.identity/use: "true"
+  podLabels: {}
+  # An existing ReadWriteMany claim, as the root of folder:// origins.
+  folderClaim: ""
+
+# A second claim for each data node, a tenth larger than the tier. Name a class of local SSDs.
+diskTier:
+  enabled: false
+  size: 10GiB
+  class: ""
+
+encryption:
+  enabled: false
+  # The Secret with master.key.
+  secret: quarry-master-key
+
+# InfiniBand or RoCE, through the host's network. This is untested on real hardware.
+rdma:
+  enabled: false
+  # The cards' subnets or interfaces, such as [10.1.0.0/16].
+  rails: []
+  # The machines' own subnets, which the meta nodes admit, such as [10.0.0.0/16].
+  hostSubnets: []
+  # The name under which your device plugin offers the cards.
+  resource: rdma/hca
+
+# S3 gateways, behind the Service quarry-gateway.
+gateway:
+  enabled: false
+  replicas: 2
+  cpu: "1"
+  memory: 3GiB
+  # The Secret with client.pem and access-keys.toml.
+  secret: quarry-gateway
+  nodeSelector: {}
+  tolerations: []
+
+# A pod in which to run raft-admin and quarry. Anyone who may exec into it is an administrator.
+admin:
+  enabled: true
+  memory: 2GiB
+  # These two also place the bootstrap Job.
+  nodeSelector: {}
+  tolerations: []
+
+# For the Prometheus Operator. Prometheus's pods need the label quarry.io/monitoring: "true".
+podMonitor:
+  enabled: false
+  # The labels by which your Prometheus selects monitors.
+  labels: {}
+  interval: 15s

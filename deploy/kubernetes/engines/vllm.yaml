@@ -1,0 +1,72 @@
+# Two vLLM servers that share their KV cache through Quarry; see docs/operate/kubernetes.md. Each needs a GPU, and
+# downloads its model from Hugging Face. deploy/container/vllm.Containerfile builds the image.
+apiVersion: v1
+kind: Service
+metadata: { name: vllm }
+spec:
+  clusterIP: None
+  selector: { app.kubernetes.io/name: vllm }
+  ports: [{ name: http, port: 8000 }]
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata: { name: vllm }
+spec:
+  serviceName: vllm
+  replicas: 2
+  podManagementPolicy: Parallel
+  selector: { matchLabels: { app.kubernetes.io/name: vllm } }
+  template:
+    metadata:
+      # Quarry's network policies admit pods by the second label.
+      labels: { app.kubernetes.io/name: vllm, quarry.io/client: "true" }
+    spec:
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      # Quarry refuses credentials that all users can read. With this group and the mode 0440, the image may have any user.
+      securityContext: { fsGroup: 7400 }
+      tolerations: [{ key: nvidia.com/gpu, operator: Exists, effect: NoSchedule }]
+      containers:
+        - name: vllm
+          image: localhost/quarry-vllm:0.4.0
+          command: [vllm, serve]
+          args:
+            - Qwen/Qwen3-0.6B
+            - --max-model-len=8192
+            - --enable-prompt-tokens-details
+            - --kv-transfer-config
+            # So small a model may compute a prompt sooner than it loads it. extra_wait makes it take the hit anyway.
+            - |
+              {
+                "kv_connector": "OffloadingConnector",
+                "kv_role": "kv_both",
+                "kv_connector_extra_config": {
+                  "spec_name": "TieringOffloadingSpec",
+                  "cpu_bytes_to_use": 4294967296,
+                  "blocks_per_chunk": 8,
+                  "secondary_tiers": [{
+                    "type": "QuarryTier",
+                    "module_path": "quarry_store.vllm",
+                    "cluster": "/etc/quarry/cluster.toml",
+                    "credentials": "/etc/quarry/client.pem",
+                    "namespace": "kv",
+                    "key_format": 2,
+                    "extra_wait": 2
+                  }]
+                }
+              }
+          env:
+            # The engine then prefers a copy on its own machine.
+            - { name: QUARRY_HOST, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
+          ports: [{ name: http, containerPort: 8000 }]
+          readinessProbe: { httpGet: { path: /health, port: http }, periodSeconds: 5, timeoutSeconds: 3 }
+          volumeMounts:
+            - { name: quarry, mountPath: /etc/quarry, readOnly: true }
+            - { name: shm, mountPath: /dev/shm }
+          resources:
+            requests: { cpu: "2", memory: 12Gi }
+            limits: { nvidia.com/gpu: "1" }
+      volumes:
+        - { name: quarry, secret: { secretName: quarry-client, defaultMode: 0440 } }
+        # vLLM's CPU tier lives here, so this must exceed cpu_bytes_to_use.
+        - { name: shm, emptyDir: { medium: Memory, sizeLimit: 6Gi } }
