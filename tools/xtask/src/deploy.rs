@@ -145,7 +145,7 @@ fn chart(root: &Path, dir: &Path, tools: &Path) -> Result<(), DeployError> {
 }
 
 /// Writes the manifests that `render` prints to `path`, and checks them against the API schemas.
-fn validate(name: &'static str, render: &mut Command, path: &Path, tools: &Path) -> Result<(), DeployError> {
+fn validate(name: &str, render: &mut Command, path: &Path, tools: &Path) -> Result<(), DeployError> {
     let file = fs::File::create(path).map_err(|source| DeployError::Io { path: path.to_owned(), source })?;
     execute(name, render.stdout(file))?;
     let mut validator = Command::new(tools.join("bin/kubernetes-validate"));
