@@ -1,7 +1,7 @@
 # shellcheck shell=bash disable=SC2154 # tools/test sets cargo_test
 # The suites of `tools/test --long`, which sources this file. Unlike the gate, they load the host's libfabric.
 
-long_suites="programs libfabric abuse journal origins protocol costs verbs checkpoints overload soak losses engines s3 upgrade deploy bare dist"
+long_suites="programs libfabric abuse journal origins protocol costs verbs checkpoints overload soak losses engines s3 upgrade deploy kubernetes bare dist"
 
 # The programs that a suite needs, beyond those that tools/setup installs.
 programs_of() {
@@ -9,6 +9,7 @@ programs_of() {
         programs) echo kubectl promtool chromium systemd-analyze ;;
         origins | verbs | checkpoints | s3) echo micromamba ;;
         deploy) echo mmdebstrap kubectl podman runc iptables nsenter ;;
+        kubernetes) echo micromamba mmdebstrap buildah catatonit containerd runc /usr/lib/cni/ptp iptables ip curl openssl ;;
         overload) echo ip tc curl unshare ;;
         soak) echo ip curl unshare nsenter mkfs.ext4 ;;
         bare) echo mmdebstrap ;;
@@ -71,6 +72,12 @@ run_long() {
         s3) step s3-tools tools/test-python --s3-tools ;;
         upgrade) step upgrade cargo xtask upgrade --built ;;
         deploy | bare) step "$1" cargo xtask "$1" ;;
+        kubernetes)
+            # The suite `upgrade` builds release 0.3.0.
+            release=$target/upgrade/15063a48
+            [ -x "$release/raft-admin" ] || run_long upgrade
+            step kubernetes "$target/python/bin/python" tests/kubernetes/run.py --released "$release"
+            ;;
         dist) step dist cargo xtask dist --test ;;
     esac
 }

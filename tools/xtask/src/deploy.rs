@@ -1,7 +1,7 @@
 //! `cargo xtask deploy`: tests the files in deploy/, and reports the parts skipped for lack of a tool.
 //!
-//! The task renders the Kubernetes manifests with kubectl, validates them against the API schemas, and runs their pods
-//! as local processes. It runs the systemd units in a container (`deploy/systemd/rehearse*`) and the compose file under
+//! The task renders the Kubernetes manifests with kubectl and validates them against the API schemas; tests/kubernetes
+//! runs them. The task runs the systemd units in a container (`deploy/systemd/rehearse*`) and the compose file under
 //! podman (`deploy/compose/rehearse`). Tests of the `quarry` crate check the alert rules and the dashboard.
 
 use crate::{
@@ -113,7 +113,7 @@ fn is_installed(tool: &str) -> bool {
     !found.is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
 }
 
-/// Generates the example cluster in a copy of deploy/, renders and validates the overlays, and runs the pods.
+/// Generates the example cluster in a copy of deploy/, and renders and validates the overlays.
 fn manifests(root: &Path, dir: &Path, tools: &Path, binaries: &Path) -> Result<(), DeployError> {
     let work = dir.join("manifests");
     if work.exists() {
@@ -127,11 +127,6 @@ fn manifests(root: &Path, dir: &Path, tools: &Path, binaries: &Path) -> Result<(
         let mut kubectl = Command::new("kubectl");
         kubectl.arg("kustomize").arg(work.join("kubernetes").join(folder));
         validate("kubectl kustomize", &mut kubectl, &work.join(format!("{overlay}.yaml")), tools)?;
-    }
-    for rendered in ["example.yaml", "disk-tier.yaml"] {
-        let mut nodes = Command::new(tools.join("bin/python"));
-        nodes.arg(work.join("kubernetes/try_nodes.py")).arg(work.join(rendered)).arg(binaries);
-        execute("deploy/kubernetes/try_nodes.py", &mut nodes)?;
     }
     Ok(())
 }
