@@ -41,7 +41,7 @@ meta:
 datanode:
   replicas: 3
   cpu: "1"
-  # The memory for values on each node.
+  # The memory for values on each node, up to 1TiB. It is rounded down to a multiple of 64 MiB.
   memory: 1GiB
   # What the container gets beyond that. By default 1 GiB, and another for every 64 GiB of values.
   memoryMargin: ""

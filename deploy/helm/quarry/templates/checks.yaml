@@ -4,6 +4,11 @@
   {{- fail "rdma.enabled needs rdma.rails, which selects the cards, and rdma.hostSubnets, which the meta nodes admit" }}
 {{- end }}
 
+{{- $memory := include "quarry.mib" .Values.datanode.memory | int }}
+{{- if or (lt $memory 64) (gt $memory 1048576) }}
+  {{- fail (printf "datanode.memory must be 64MiB to 1TiB, found %s" .Values.datanode.memory) }}
+{{- end }}
+
 {{- $account := .Values.origin.serviceAccount }}
 {{- if and $account.annotations (not $account.create) }}
   {{- fail "origin.serviceAccount.annotations needs origin.serviceAccount.create" }}

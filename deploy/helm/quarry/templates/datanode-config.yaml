@@ -1,3 +1,4 @@
+{{- $memory := include "quarry.mib" .Values.datanode.memory }}
 {{- $claim := include "quarry.mib" .Values.datanode.storage.size -}}
 apiVersion: v1
 kind: ConfigMap
@@ -19,7 +20,7 @@ data:
 
     [memory]
     # This must stay below the container's memory limit. A margin of 512 MiB is enough for the process itself.
-    region_bytes = "{{ include "quarry.quantity" (include "quarry.mib" .Values.datanode.memory) }}B"
+    region_bytes = "{{ include "quarry.quantity" (sub $memory (mod $memory 64)) }}B"
     {{- if .Values.trial }}
     populate = false
     {{- end }}
