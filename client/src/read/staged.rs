@@ -21,7 +21,10 @@ use quarry_fabric::{FabricError, LocalBuffer, OperationError, Pieces, Pool, Span
 use quarry_proto::{rpc, v1};
 use quarry_wire::{ids::NodeId, limits::STREAMED_BYTES_MAX, object::PAGE_PAYLOAD_BYTES};
 use std::{collections::BTreeMap, mem, ops::Range, sync::Arc, time::Duration};
-use tokio::time::{Instant, timeout};
+use tokio::{
+    runtime::Handle,
+    time::{Instant, timeout},
+};
 
 /// No part begins after this time under one ticket. That leaves it half of the ticket's duration.
 const TICKET_USE_MAX: Duration = Duration::from_millis(2500);
@@ -102,6 +105,22 @@ impl<T> Staged<T> {
             Self::Done(done) => Staged::Done(map(done)),
             Self::Paused => Staged::Paused,
             Self::Failed => Staged::Failed,
+        }
+    }
+}
+
+/// Releases a ticket even if its read is cancelled, because other clients may be waiting for its turn.
+struct Ticket<'a> {
+    reader: &'a Arc<StagedReader>,
+    node: NodeId,
+    number: u64,
+}
+
+impl Drop for Ticket<'_> {
+    fn drop(&mut self) {
+        // Outside a runtime no call can start, and the ticket expires.
+        if Handle::try_current().is_ok() {
+            self.reader.release(self.node, self.number);
         }
     }
 }
@@ -203,9 +222,10 @@ impl StagedReader {
         }
         self.record_progress(read.patience);
 
+        let ticket = Ticket { reader: self, node: read.node, number: read.staged.ticket };
         // Boxed to keep the fabric's future out of those of all callers.
         let result = Box::pin(self.fetch(read, partial, into)).await;
-        self.release(read.node, read.staged.ticket);
+        drop(ticket);
         let Some(result) = result.transpose() else { return Staged::Paused };
         if matches!(result, Ok(_) | Err(ReadFailure::Mismatch)) {
             *partial = Partial::default();

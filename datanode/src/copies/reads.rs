@@ -113,7 +113,7 @@ impl PageReader {
         queued: QueuedRead,
     ) -> Result<PageStream, Refusal> {
         // The turn comes first. A read that waits for it holds no memory, so small reads pass it.
-        let turn = self.staging.take_turn(&plan, &queued.activity).await;
+        let turn = self.staging.take_turn(&plan, &[&queued.activity]).await;
         let mut page_lock = self.staging.lock_page(&plan, queued.end).await?;
         let (delivery, permit) = match plan.answer_cached(&mut page_lock).await {
             Some(delivery) => (delivery, None),

@@ -158,13 +158,13 @@ impl Staging {
         })
     }
 
-    /// Waits for the read's turn, if it needs one. The queue records its progress in `activity`.
-    pub(crate) async fn take_turn(&self, plan: &ReadPlan, activity: &Activity) -> Option<Turn> {
+    /// Waits for the read's turn, if it needs one. The queue records its progress in `activities`.
+    pub(crate) async fn take_turn(&self, plan: &ReadPlan, activities: &[&Activity]) -> Option<Turn> {
         let turns = match plan.key {
             PageKey::Journal { .. } => &self.journal_turns,
             PageKey::Origin { .. } => &self.origin_turns,
         };
-        Some(turns.take(plan.claim?, activity).await)
+        Some(turns.take(plan.claim?, activities).await)
     }
 
     /// Waits until no other request is bringing the same page into the area.

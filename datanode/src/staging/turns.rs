@@ -64,9 +64,9 @@ pub(crate) struct Turn {
 }
 
 impl Turns {
-    /// Waits for a turn, and meanwhile records in `activity` that the queue advances. A read that has begun goes on at
+    /// Waits for a turn, and meanwhile records in `activities` that the queue advances. A read that has begun goes on at
     /// once, because its page may soon leave the staging area.
-    pub(super) async fn take(self: &Arc<Self>, claim: Claim, activity: &Activity) -> Turn {
+    pub(super) async fn take(self: &Arc<Self>, claim: Claim, activities: &[&Activity]) -> Turn {
         if claim.known_bytes > 0 {
             return self.begin(claim);
         }
@@ -78,7 +78,9 @@ impl Turns {
             }
             // A ticket or a stream soon ends unless it advances. Turns that wait for a hung disk are no progress.
             if self.readers.lock().sending > 0 {
-                activity.record();
+                for activity in activities {
+                    activity.record();
+                }
             }
         }
     }
@@ -205,7 +207,7 @@ mod tests {
 
     async fn seconds_waited(turns: &Arc<Turns>, claim: Claim) -> u64 {
         let began = Instant::now();
-        turns.take(claim, &Activity::default()).await;
+        turns.take(claim, &[]).await;
         began.elapsed().as_secs()
     }
 
@@ -213,7 +215,7 @@ mod tests {
     async fn most_readers(mib_s: fn(f64) -> f64) -> usize {
         let turns = &Arc::<Turns>::default();
         let read = |reader| async move {
-            let _turn = turns.take(page(reader), &Activity::default()).await.start_sending(None);
+            let _turn = turns.take(page(reader), &[]).await.start_sending(None);
             let (mut left, mut most) = (4.0, 0);
             while left > 0.0 {
                 sleep(SECOND / 10).await;
@@ -251,10 +253,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_queue_behind_a_hung_disk_reports_no_progress() {
         let ((turns, held), activity) = (full(), Activity::default());
-        turns.take(page(9), &activity).await;
+        turns.take(page(9), &[&activity]).await;
         assert_eq!(activity.last_completion(), None);
         stage(held);
-        turns.take(page(9), &activity).await;
+        turns.take(page(9), &[&activity]).await;
         assert!(activity.last_completion().is_some());
     }
 

@@ -192,12 +192,18 @@ impl ReadThrough {
         plan: ReadPlan,
         queued: QueuedRead,
     ) -> Result<PageStream, OriginCallError> {
-        if plan.is_cached() {
-            let turn = self.staging.take_turn(&plan, &queued.activity).await;
+        // A cached page waits for its turn before it takes memory, so that reads without turns pass it. Any other page
+        // waits after its load, so that a slow origin delays no reader of the cache or of another origin.
+        let mut turn = None;
+        if plan.is_cached() || self.pages.find(&id).is_some() {
+            turn = self.staging.take_turn(&plan, &[&queued.activity]).await;
             if let Some(delivery) = plan.answer_cached(&mut None).await {
                 metrics::page_lookup(Lookup::Hit);
                 let turn = delivery.send_in(turn);
                 return Ok(into_stream(delivery, turn, queued));
+            }
+            if self.pages.find(&id).is_none() {
+                turn = None;
             }
         }
 
@@ -207,9 +213,11 @@ impl ReadThrough {
             metrics::page_lookup(Lookup::Shared);
         }
         let LoadedPage { bytes, crc, permits } = page?;
+        if turn.is_none() {
+            // The page holds memory meanwhile, for which the reads of other namespaces may be waiting.
+            turn = self.staging.take_turn(&plan, &[&queued.activity, &self.origin_budget.activity]).await;
+        }
 
-        // The turn comes after the load, so that a slow origin delays no reader of the cache or of another origin.
-        let turn = self.staging.take_turn(&plan, &queued.activity).await;
         // The first caller of the flight copies the page into the area, and the others find it there.
         let mut page_lock = self.staging.lock_page(&plan, queued.end).await?;
         let delivery = match plan.answer_cached(&mut page_lock).await {
