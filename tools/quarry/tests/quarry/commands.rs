@@ -72,9 +72,9 @@ async fn up_serves_values_stops_gracefully_and_reopens_its_cluster() {
     assert!(status.success(), "{status}: {}", fs::read_to_string(dir.path().join("up.log")).unwrap());
     assert!(!pids.iter().any(|pid| runs(*pid)));
     assert!(!up.ready.exists());
-    for member in ["meta-1", "data-101"] {
+    for (member, message) in [("meta-1", "drains"), ("data-101", "finishes its calls")] {
         let log = fs::read_to_string(up.dir.join(member).join("log")).unwrap();
-        assert!(log.contains("drains"), "{member} did not shut down gracefully:\n{log}");
+        assert!(log.contains(message), "{member} did not shut down gracefully:\n{log}");
     }
 
     // Move the folder, with one configuration naming the cluster file by absolute path as version 0.1.0 did.
