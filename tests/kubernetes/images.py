@@ -53,7 +53,7 @@ class Contents:
             work = Path(name)
             _keep_buildah_in(work)
             for image in self._build(work, debian(cache)):
-                sh(f"buildah push --compression-format zstd {image} oci:{work}/layout:{image}")
+                sh(f"buildah push --compression-format zstd --compression-level 1 {image} oci:{work}/layout:{image}")
             sh(f"tar -cf {work}/images.tar -C {work}/layout .; mv {work}/images.tar {archive}")
         return archive
 

@@ -49,6 +49,17 @@ def no_restarts() -> Iterator[None]:
     assert before <= {container(pod)["containerID"] for pod in pods().values()}, "a node has restarted"
 
 
+@contextmanager
+def renewed_in_place() -> Iterator[None]:
+    def expiries() -> list[float]:
+        return [metric(pod, "quarry_tls_certificate_expiry_time_seconds") for pod in pods().values()]
+
+    before = max(expiries())
+    with no_restarts():
+        yield
+        wait_until("all nodes use new certificates", lambda: min(expiries()) > before)
+
+
 class Admin:
     """Runs commands from outside the pods, with the keys in a folder."""
 

@@ -11,13 +11,14 @@ import pytest
 import cluster
 import images
 from commands import CommandError, create, sh, wait_until
-from installed import Admin, assert_upgraded_in_order, container, get, is_ready, metric, no_restarts, pods
+from installed import Admin, assert_upgraded_in_order, container, get, is_ready, no_restarts, pods, renewed_in_place
 from load import NODE_MIB, Load
 from machine import Machine
 from manual import GUIDE, REFERENCE
 from policies import assert_only_clients_are_admitted
 
 CLIENT = "client-engines.pem"
+HELM_UPGRADE = "helm upgrade quarry deploy/helm/quarry -n quarry --reset-then-reuse-values"
 
 
 class TestTrial:
@@ -72,14 +73,8 @@ class TestUpkeep:
         load.admin.assert_hosts_are_machines()
 
     def test_renewal_needs_no_restart(self, load: Load) -> None:
-        def expiries() -> list[float]:
-            return [metric(pod, "quarry_tls_certificate_expiry_time_seconds") for pod in pods().values()]
-
-        with load.undisturbed(), no_restarts():
-            before = max(expiries())
+        with load.undisturbed(), renewed_in_place():
             GUIDE.follow("Renew the certificates")
-            wait_until("all nodes use new certificates", lambda: min(expiries()) > before)
-            GUIDE.follow("Run commands")
 
     def test_scaling_down_and_up_gives_the_pod_a_new_number(self, load: Load) -> None:
         with load.undisturbed(), no_restarts():
@@ -97,22 +92,29 @@ class TestUpkeep:
 
     def test_a_lost_claim_of_a_data_node_is_reported_and_replaced(self, load: Load) -> None:
         with load.undisturbed():
+            # A node whose journal was empty would have lost nothing.
+            load.durable.put("everywhere", b"value", copies=3)
             lose_claim("quarry-datanode-0", load.admin)
             GUIDE.follow("Replace a data node's claim")
         assert load.admin.data_nodes()["quarry-datanode-0"]["node"] > 103
 
     def test_a_new_image_reaches_the_meta_nodes_first(self, load: Load) -> None:
         with pytest.raises(CommandError, match="Upgrade the meta nodes first"):
-            sh(f"helm upgrade quarry deploy/helm/quarry -n quarry --reuse-values --set image.tag={images.NEXT_VERSION}")
+            sh(f"{HELM_UPGRADE} --set image.tag={images.NEXT_VERSION}")
         with load.undisturbed():
             GUIDE.follow("Upgrade")
             assert_upgraded_in_order(images.NEXT)
 
-    def test_new_values_resize_the_nodes_and_add_a_namespace(self, load: Load) -> None:
+    def test_memory_is_added_and_taken_back_but_not_resized(self, load: Load) -> None:
+        with pytest.raises(CommandError, match=f"datanode.memory={{{NODE_MIB}MiB,1GiB}}"):
+            sh(f"{HELM_UPGRADE} --set datanode.memory=2GiB")
         with load.undisturbed():
-            GUIDE.follow("Configure the cluster", {"2GiB": f"{2 * NODE_MIB}MiB"})
+            GUIDE.follow("Configure the cluster", {"1GiB,2GiB": f"{NODE_MIB}MiB,{NODE_MIB}MiB"})
         assert load.client.namespace("state").durable
         assert sum(node["free_bytes"] for node in load.admin.data_nodes().values()) > 3 * NODE_MIB * 2**20
+
+        with load.undisturbed():
+            sh(f"{HELM_UPGRADE} --wait --set datanode.memory={NODE_MIB}MiB")
 
     def test_nodes_stop_cleanly_and_start_again_under_a_restarted_kubelet(self, load: Load) -> None:
         """A new kubelet applies `fsGroup` again, which changes the modes of files that an init container has made."""
@@ -167,9 +169,8 @@ def lose_claim(pod: str, admin: Admin) -> None:
     """Lets a pod come back with an empty disk, which the cluster must report."""
     sh(f"kubectl -n quarry delete pvc/data-{pod} pod/{pod}")
     wait_until(f"{pod} runs again", lambda: container(get(f"pod {pod}")).get("started"))
-    health = admin.health()
-    assert health["state"] != "healthy", health
-    print(health["problems"])
+    wait_until("health names the lost folder", lambda: "folder" in " ".join(admin.health()["problems"]), seconds=60)
+    assert not is_ready(pods()[pod])
 
 
 def restart_container(pod: str) -> int:

@@ -7,9 +7,9 @@ import pytest
 
 import images
 from commands import REPOSITORY, sh
-from installed import Admin, assert_upgraded_in_order, pods
+from installed import Admin, assert_upgraded_in_order, pods, renewed_in_place
 from load import NODE_MIB, Load, repeating
-from manual import REFERENCE, copy_deploy, edit
+from manual import GUIDE, REFERENCE, copy_deploy, edit
 from policies import CLIENT, assert_only_clients_are_admitted
 
 BASE = "deploy/kubernetes/base"
@@ -90,3 +90,9 @@ class TestReleased:
             assert "state version 12" in admin.run("raft-admin finish-upgrade")
         assert_upgraded_in_order(images.QUARRY)
         assert admin.run(f"{quarry} get --namespace saved 0", "client.pem") == "value 0"
+
+        # The guide's commands take over the released keys.
+        sh(f"quarry cluster files --kubernetes quarry --out {EXAMPLE}/files")
+        with renewed_in_place():
+            changes = {"--renew": f"--renew --out {EXAMPLE}/files", "cluster/secrets": f"{EXAMPLE}/files/secrets"}
+            GUIDE.follow("Renew the certificates", changes)

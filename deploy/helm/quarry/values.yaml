@@ -42,6 +42,7 @@ datanode:
   replicas: 3
   cpu: "1"
   # The memory for values on each node, up to 1TiB. It is rounded down to a multiple of 64 MiB.
+  # An installed size cannot change. To grow, list further sizes after it, such as [1GiB, 15GiB].
   memory: 1GiB
   # What the container gets beyond that. By default 1 GiB, and another for every 64 GiB of values.
   memoryMargin: ""

@@ -4,9 +4,11 @@
   {{- fail "rdma.enabled needs rdma.rails, which selects the cards, and rdma.hostSubnets, which the meta nodes admit" }}
 {{- end }}
 
-{{- $memory := include "quarry.mib" .Values.datanode.memory | int }}
-{{- if or (lt $memory 64) (gt $memory 1048576) }}
-  {{- fail (printf "datanode.memory must be 64MiB to 1TiB, found %s" .Values.datanode.memory) }}
+{{- $memory := .Values.datanode.memory }}
+{{- range toStrings $memory }}
+  {{- if or (lt (include "quarry.mib" . | int) 64) (gt (include "quarry.memoryMib" $memory | int) 1048576) }}
+    {{- fail (printf "datanode.memory must be 64MiB to 1TiB, found %s" $memory) }}
+  {{- end }}
 {{- end }}
 
 {{- $account := .Values.origin.serviceAccount }}
@@ -43,5 +45,15 @@
     {{- if and (eq $new $metaTag) (lt (dig "status" "updatedReplicas" 0 $meta | int) (int $meta.spec.replicas)) }}
       {{- fail "some meta nodes still run their old image: wait for `kubectl rollout status statefulset/quarry-meta`" }}
     {{- end }}
+  {{- end }}
+{{- end }}
+
+{{- /* The cluster refuses a region that returns with another size, which would halt the rollout at its first pod. */}}
+{{- if dig "status" "readyReplicas" 0 $data }}
+  {{- $config := lookup "v1" "ConfigMap" .Release.Namespace "quarry-datanode-config" | dig "data" "config.toml" "" }}
+  {{- $old := regexFind "region_bytes = [^]]*" $config | trimPrefix "region_bytes = [" }}
+  {{- $new := include "quarry.regions" $memory }}
+  {{- if not (or (hasPrefix $old $new) (hasPrefix $new $old)) }}
+    {{- fail (printf "data nodes cannot resize the memory that they have. To give each 1GiB more, add that size to the list: --set 'datanode.memory={%s,1GiB}'" ($old | nospace | replace "\"" "")) }}
   {{- end }}
 {{- end }}

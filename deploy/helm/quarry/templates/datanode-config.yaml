@@ -1,4 +1,3 @@
-{{- $memory := include "quarry.mib" .Values.datanode.memory }}
 {{- $claim := include "quarry.mib" .Values.datanode.storage.size -}}
 apiVersion: v1
 kind: ConfigMap
@@ -19,8 +18,9 @@ data:
     listen = "0.0.0.0:7501"
 
     [memory]
-    # This must stay below the container's memory limit. A margin of 512 MiB is enough for the process itself.
-    region_bytes = "{{ include "quarry.quantity" (sub $memory (mod $memory 64)) }}B"
+    # The sum must stay below the container's memory limit. A margin of 512 MiB is enough for the process itself.
+    # A node cannot change a size that it has registered, so add one to grow.
+    region_bytes = [{{ include "quarry.regions" .Values.datanode.memory }}]
     {{- if .Values.trial }}
     populate = false
     {{- end }}

@@ -1,5 +1,5 @@
 {{- $tag := include "quarry.tag" . }}
-{{- $regions := include "quarry.mib" .Values.datanode.memory }}
+{{- $regions := include "quarry.memoryMib" .Values.datanode.memory }}
 {{- $margin := .Values.datanode.memoryMargin | default (printf "%dGiB" (add1 (div $regions 65536))) }}
 {{- $memory := include "quarry.quantity" (add $regions (include "quarry.mib" $margin)) }}
 {{- $origin := .Values.origin }}
