@@ -46,7 +46,7 @@ pub(super) fn summary(results: &Results) -> Vec<Block> {
         let [quarry, mooncake, redis] = micros.map(|it| rate(it.map(|micros| micros / 1e3)));
         let _ = writeln!(text, "- {what} takes **{quarry} ms**. Mooncake takes {mooncake} ms, and Redis {redis} ms.");
     }
-    let machine = results.run_of(&Store::Quarry.full("put")).and_then(|run| run.machine.as_ref());
+    let machine = results.run_of("prefix/quarry/hit/48x2MiB").and_then(|run| run.machine.as_ref());
     let source = match machine {
         Some(it) => format!("All processes share {} cores of {} and use loopback TCP.", it.cores, it.processor),
         None => NOT_MEASURED.to_owned(),
@@ -102,14 +102,16 @@ fn prompts(results: &Results) -> String {
         ("48x2MiB", "48 × 2 MiB"),
         ("32x2x1.25MiB", "32 × 2 × 1.25 MiB, grouped"),
     ];
+    let (all, small) = (&shapes[..], &shapes[..2]);
     let steps = [
-        ("miss", "lookup that misses"),
-        ("lookup", "lookup that hits"),
-        ("hit", "lookup and load"),
-        ("store", "store"),
+        ("miss", "lookup that misses", all),
+        ("lookup", "lookup that hits", all),
+        ("hit", "lookup and load", all),
+        ("store", "store", all),
+        ("fill", "store after a miss", small),
     ];
     let mut rows = Vec::new();
-    for (step, what) in steps {
+    for (step, what, shapes) in steps {
         for (shape, prompt) in shapes {
             let times = Store::ALL.map(|store| results.prompt_us(store, step, shape));
             let ratio = times[0].zip(times[1]).map(|(ours, theirs)| ours / theirs);
@@ -125,6 +127,7 @@ fn conversation(results: &Results) -> String {
         ("hit", "µs for lookup and load"),
         ("rate", "lookups per second, from eight engines"),
         ("cpu", "µs of the index's CPU for each of those"),
+        ("loaded_cpu", "the same if they also load each hit"),
     ];
     let row = |(figure, what)| {
         let value = |store| results.value(&format!("conversation/{store}/{figure}"));
