@@ -100,12 +100,13 @@ async fn up_serves_values_stops_gracefully_and_reopens_its_cluster() {
     }
     assert!(pids.iter().all(|pid| runs(*pid)));
     assert_eq!(on(&cluster, "get greeting").stdout, b"hello again");
-    let drains = |member: &str| fs::read_to_string(up.dir.join(member).join("log")).unwrap().matches("drains").count();
-    let before = ["meta-1", "data-101"].map(drains);
+    let stops =
+        |member: &str| fs::read_to_string(up.dir.join(member).join("log")).unwrap().matches(" stopped node=").count();
+    let before = ["meta-1", "data-101"].map(stops);
     up.signal(Signal::HUP);
     let status = eventually("quarry up to end", || up.child.try_wait().unwrap()).await;
     assert!(status.success() && !up.ready.exists(), "{status}");
-    assert_eq!(["meta-1", "data-101"].map(drains), before.map(|count| count + 1), "the nodes shut down gracefully");
+    assert_eq!(["meta-1", "data-101"].map(stops), before.map(|count| count + 1), "the nodes shut down gracefully");
 }
 
 #[tokio::test]
