@@ -33,16 +33,17 @@ async fn count(values: &Namespace) -> usize {
 }
 
 #[tokio::test]
-async fn a_block_of_up_to_4_mib_is_one_value_and_a_clear_deletes_all_but_spares_locks() {
+async fn a_block_of_under_4_mib_is_one_value_and_a_clear_deletes_all_but_spares_locks() {
     let cluster = TestCluster::start_small(1, 1 << 30).await;
     let (blocks, name) = engine(&cluster).await;
     let values = values(&blocks, &name).await;
     // Small buffers pass through the window, and large ones move in place.
-    let shapes: [(&[usize], usize); 6] = [
+    let shapes: [(&[usize], usize); 7] = [
         (&[1, 4_097, 23], 1),
         (&[33_333; 64], 1),
         (&[7, 1_000_001, 300_000, 5, 400_000], 1),
-        (&[WHOLE_BYTES], 1),
+        (&[WHOLE_BYTES - 1], 1),
+        (&[WHOLE_BYTES], 3),
         (&[WHOLE_BYTES, 1], 4),
         (&[20, 3], 3),
     ];
@@ -65,10 +66,10 @@ async fn a_block_of_up_to_4_mib_is_one_value_and_a_clear_deletes_all_but_spares_
 async fn small_regions_get_parts_and_buffers_of_another_size_get_no_block() {
     let cluster = TestCluster::start_small(1, 64 << 20).await;
     let (blocks, name) = engine(&cluster).await;
-    store(&blocks, 0..1, &[WHOLE_BYTES]).await;
+    store(&blocks, 0..1, &[WHOLE_BYTES - 1]).await;
     store(&blocks, 1..2, &[100, 100]).await;
     assert_eq!(count(&values(&blocks, &name).await).await, 3 + 1);
-    assert_eq!(load(&blocks, 0..1, &[WHOLE_BYTES]).await.ok, [true]);
+    assert_eq!(load(&blocks, 0..1, &[WHOLE_BYTES - 1]).await.ok, [true]);
     for lengths in [&[100, 99][..], &[100, 101], &[100], &[200, 1]] {
         let loaded = load(&blocks, 1..2, lengths).await;
         assert!(matches!((&loaded.ok[..], &loaded.error), ([false], Some(BlockError::Invalid { .. }))), "{loaded:?}");

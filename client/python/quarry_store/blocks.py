@@ -143,7 +143,7 @@ class BlockClient:
     With `lease_hits`, a lookup is about twice as fast, but a block that vanishes in the next half second can be loaded
     for only 2 s. Turn it on for an engine that recomputes after a failed load.
 
-    With `key_format=2`, a block of up to 4 MiB is one value, which makes lookups and stores faster. A key then contains
+    With `key_format=2`, a block of under 4 MiB is one value, which makes lookups and stores faster. A key then contains
     its group, so pass a group to `keys`. Clients share blocks only if they have the same format.
     """
 

@@ -34,7 +34,7 @@ impl BlockKey {
     /// The block that the engine calls `name` within `group`. It is another block than that of [`Self::new`], and belongs
     /// to `group` whichever group a job names.
     ///
-    /// Under such a key, a block of up to [`WHOLE_BYTES`](super::WHOLE_BYTES) is stored as one value, which makes its
+    /// Under such a key, a block of under [`WHOLE_BYTES`](super::WHOLE_BYTES) is stored as one value, which makes its
     /// jobs faster. A load then checks only the total size of its buffers, so `name` should determine their sizes.
     pub fn in_group(group: Group, name: impl AsRef<[u8]>) -> Self {
         Self::of_digest(Some(group), &Sha256::digest(name))

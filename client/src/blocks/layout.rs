@@ -17,14 +17,15 @@ use quarry_wire::{
 /// Larger buffers are stored in parts of this size. Larger parts would leave much of an extent unused: one of 64 MiB
 /// holds a single value of 32 MiB and its header.
 pub const PART_BYTES: usize = 2 << 20;
-/// Up to this size, a block whose key [carries its group](BlockKey::in_group) is stored as one value. The limit is lower in
+/// Below this size, a block whose key [carries its group](BlockKey::in_group) is stored as one value. The limit is lower in
 /// regions of under 1 GiB, and on congested links.
 pub const WHOLE_BYTES: usize = 4 << 20;
-/// Buffers are joined up to this fraction of an extent, which bounds the space that is left over at its end.
+/// Buffers are joined below this fraction of an extent, which bounds the space that is left over at its end. The fraction
+/// itself is a common size, and the worst: with their headers, only 15 such values fit.
 const EXTENT_DIVISOR: u64 = 16;
 
-/// The size up to which buffers are joined, given the smallest region and the slice that congested links allow.
-pub(super) fn whole_bytes_max(region_bytes: u64, slice_kib: Option<usize>) -> usize {
+/// The size below which buffers are joined, given the smallest region and the slice that congested links allow.
+pub(super) fn whole_bytes_limit(region_bytes: u64, slice_kib: Option<usize>) -> usize {
     let by_extent = usize::try_from(extent_bytes(region_bytes) / EXTENT_DIVISOR).expect("an extent fits in memory");
     // A value must arrive within one budget, whereas parts can take several.
     let by_link = slice_kib.map_or(WHOLE_BYTES, |kib| kib << 10);
@@ -59,14 +60,14 @@ impl Values {
         version: Version,
         buffers: Vec<Bytes>,
         job_group: Option<Group>,
-        whole_bytes_max: usize,
+        whole_bytes_limit: usize,
     ) -> Result<Self, BlockError> {
         check_block(buffers.iter().map(Bytes::len))?;
         let bytes: usize = buffers.iter().map(Bytes::len).sum();
         let count: usize = buffers.iter().map(|buffer| buffer.len().div_ceil(PART_BYTES)).sum();
         let own_group = key.group();
         let may_be_whole = match own_group {
-            Some(_) => count == 1 || bytes <= whole_bytes_max,
+            Some(_) => count == 1 || bytes < whole_bytes_limit,
             // A clear cannot list plain keys. And clients before release 0.4.0 would find joined buffers, but could
             // neither load nor replace them.
             None => count == 1 && job_group.is_none(),
@@ -122,18 +123,18 @@ mod tests {
     }
 
     #[test]
-    fn a_grouped_key_holds_up_to_4_mib_and_gives_its_group_to_the_parts_of_other_blocks() {
+    fn a_grouped_key_holds_less_than_4_mib_and_gives_its_group_to_the_parts_of_other_blocks() {
         let (own, other) = (Group::new("own"), Some(Group::new("other")));
         let manifest = |lengths: &[usize]| values(BlockKey::in_group(own, "abc"), lengths, other).unwrap().manifest;
-        assert_eq!([&[22][..], &[23, 0, 1], &[WHOLE_BYTES], &[1 << 10; 4_096]].map(manifest), [None; 4]);
-        for lengths in [&[23][..], &[20, 3], &[WHOLE_BYTES, 1]] {
+        assert_eq!([&[22][..], &[23, 0, 1], &[WHOLE_BYTES - 1], &[1_000; 4_096]].map(manifest), [None; 4]);
+        for lengths in [&[23][..], &[20, 3], &[WHOLE_BYTES]] {
             assert!(manifest(lengths).unwrap().is_in(own.tag()));
         }
     }
 
     #[test]
     fn small_regions_and_congested_links_lower_the_size_of_whole_blocks() {
-        assert_eq!([64 << 20, 1 << 30, 16 << 30].map(|it| whole_bytes_max(it, None)), [256 << 10, 4 << 20, 4 << 20]);
-        assert_eq!([512, 8_192].map(|kib| whole_bytes_max(1 << 30, Some(kib))), [512 << 10, 4 << 20]);
+        assert_eq!([64 << 20, 1 << 30, 16 << 30].map(|it| whole_bytes_limit(it, None)), [256 << 10, 4 << 20, 4 << 20]);
+        assert_eq!([512, 8_192].map(|kib| whole_bytes_limit(1 << 30, Some(kib))), [512 << 10, 4 << 20]);
     }
 }

@@ -8,7 +8,7 @@ use super::{
     guard::{Guard, Route, Transferred, slices},
     index::Index,
     inspect::{Need, inspect},
-    layout::{Values, whole_bytes_max},
+    layout::{Values, whole_bytes_limit},
     pieces::PIECE_BLOCKS,
     uses::{Known, Uses},
 };
@@ -93,7 +93,7 @@ impl Job<'_> {
     fn lay_out(&mut self, blocks: Vec<(BlockKey, Vec<Bytes>)>) -> Vec<Block> {
         let namespace = &self.index.namespace;
         let region_bytes = namespace.shared().session.control.view().read().region_bytes_min();
-        let limit = whole_bytes_max(region_bytes.unwrap_or(0), self.guard.congestion.slice_kib());
+        let limit = whole_bytes_limit(region_bytes.unwrap_or(0), self.guard.congestion.slice_kib());
         let mut valid = Vec::with_capacity(blocks.len());
         for (position, (key, buffers)) in blocks.into_iter().enumerate() {
             let values = Values::new(key, namespace.next_version(), buffers, self.group, limit);
