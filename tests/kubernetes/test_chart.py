@@ -42,6 +42,19 @@ class TestTrial:
         REFERENCE.follow("Take a backup")
         sh("tar -xf backup.tar; raft-admin snapshot status backup")
 
+    @pytest.mark.parametrize(
+        ("value", "refusal"),
+        [
+            ("meta.replicas=1", "keys for 3 pods"),
+            ("datanode.replicas=4", "keys for 3 pods"),
+            ("meta.shards=2", "must be 1"),
+            ("encryption.enabled=true", "needs the Secret"),
+        ],
+    )
+    def test_a_value_that_contradicts_the_secrets_is_refused(self, value: str, refusal: str) -> None:
+        with pytest.raises(CommandError, match=refusal):
+            sh(f"{HELM_UPGRADE} --dry-run=server --set {value}")
+
     def test_three_meta_nodes_become_five(self) -> None:
         REFERENCE.follow("Change the number of meta nodes")
         admin = Admin("cluster")
@@ -159,7 +172,8 @@ class TestOptions:
         curl = f"curl --fail-with-body {signed} http://{gateway['status']['podIP']}:9000/runs/model"
         sh(f"{curl} -X PUT --data-binary 'secret weights'")
         assert sh(curl) == "secret weights"
-        wait_until("the origin has the object", (origin / "runs/model").exists)
+        admin.run('quarry persist -n runs --prefix ""', CLIENT)
+        assert (origin / "runs/model").exists()
         for pod in pods("datanode"):
             search = f"kubectl -n quarry exec {pod} -- grep -rq 'secret weights' /var/lib/quarry /var/cache/quarry"
             assert sh(f"{search} || echo $?") == "1"

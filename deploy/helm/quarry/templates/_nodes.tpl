@@ -58,7 +58,10 @@ args:
   - /etc/quarry/config/config.toml
   {{- range $section, $settings := (get (first .) (last .)).settings }}
   {{- range $key, $value := $settings }}
+  {{- /* `--set KEY=null` takes a setting back. */}}
+  {{- if not (kindIs "invalid" $value) }}
   - {{ printf "--set=%s.%s=%s" $section $key (include "quarry.text" $value) | quote }}
+  {{- end }}
   {{- end }}
   {{- end }}
 {{- end }}

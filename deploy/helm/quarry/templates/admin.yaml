@@ -4,6 +4,9 @@ terminationGracePeriodSeconds: 1
 containers:
   - name: admin
     command: [sleep, infinity]
+    {{- if not .Values.kustomize }}
+    workingDir: /tmp
+    {{- end }}
     {{- include "quarry.adminVariables" . | nindent 4 }}
     {{- include "quarry.adminContainer" . | nindent 4 }}
 {{ include "quarry.adminVolumes" . }}

@@ -57,3 +57,25 @@
     {{- fail (printf "data nodes cannot resize the memory that they have. To give each 1GiB more, add that size to the list: --set 'datanode.memory={%s,1GiB}'" ($old | nospace | replace "\"" "")) }}
   {{- end }}
 {{- end }}
+
+{{- /* Fewer pods than nodes can cost the quorum or values, and further pods would have no keys. */}}
+{{- range $role, $flag := dict "meta" "--meta-nodes" "datanode" "--data-nodes" }}
+  {{- $entries := lookup "v1" "Secret" $.Release.Namespace (printf "quarry-%s-keys" $role) | dig "data" dict }}
+  {{- $mapped := regexFindAll (printf "quarry-%s-[0-9]+" $role) (keys $entries | join " ") -1 | len }}
+  {{- $replicas := (get $.Values $role).replicas | int }}
+  {{- if and $mapped (ne $mapped $replicas) }}
+    {{- fail (printf "%s.replicas is %d, but the Secret has keys for %d pods: pass -f cluster/values.yaml. To scale, first retire any node that leaves, run `quarry cluster files --kubernetes %s %d`, and apply its Secrets" $role $replicas $mapped $flag $replicas) }}
+  {{- end }}
+{{- end }}
+
+{{- $plan := lookup "v1" "ConfigMap" .Release.Namespace "quarry-cluster" | dig "data" "bootstrap.toml" "" }}
+{{- $shards := regexFind "shards = [0-9]+" $plan | trimPrefix "shards = " | int }}
+{{- if and $shards (ne $shards (int .Values.meta.shards)) }}
+  {{- fail (printf "meta.shards must be %d, as in the cluster's bootstrap plan" $shards) }}
+{{- end }}
+
+{{- /* Running nodes would stop and not return. A new cluster may wait for a Secret that another tool creates. */}}
+{{- $masterKey := .Values.encryption.secret }}
+{{- if and $meta .Values.encryption.enabled (not (lookup "v1" "Secret" .Release.Namespace $masterKey)) }}
+  {{- fail (printf "encryption.enabled needs the Secret %s with master.key" $masterKey) }}
+{{- end }}
