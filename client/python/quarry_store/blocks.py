@@ -158,7 +158,7 @@ class BlockClient:
         key_format: int = 1,
         **options: Unpack[Options],
     ) -> None:
-        if key_format not in (1, 2):
+        if isinstance(key_format, bool) or key_format not in (1, 2):
             raise ConfigurationError(f"the Quarry setting key_format must be 1 or 2, not {key_format!r}")
         logs.start()
         self.namespace = namespace
