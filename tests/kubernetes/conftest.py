@@ -20,6 +20,8 @@ def pytest_configure() -> None:
 
 @pytest.fixture(scope="class", autouse=True)
 def empty_kubernetes() -> None:
+    # Kubernetes may look at a namespace that still has pods only after half of their grace period.
+    sh("kubectl -n quarry delete statefulsets,deployments --all --cascade=foreground")
     sh("kubectl delete namespace quarry engines --ignore-not-found; kubectl uncordon -l kubernetes.io/hostname")
     os.chdir(tempfile.mkdtemp(dir=Path.home()))
     manual.copy_deploy(Path.cwd())

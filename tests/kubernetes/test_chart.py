@@ -23,7 +23,8 @@ HELM_UPGRADE = "helm upgrade quarry deploy/helm/quarry -n quarry --reset-then-re
 
 class TestTrial:
     @pytest.fixture(scope="class", autouse=True)
-    def on_one_machine(self, empty_kubernetes: None) -> None:
+    @classmethod
+    def on_one_machine(cls, empty_kubernetes: None) -> None:
         sh("kubectl cordon -l kubernetes.io/hostname!=node-1")
         GUIDE.follow("Start a cluster")
 
@@ -47,11 +48,12 @@ class TestTrial:
         [
             ("meta.replicas=1", "keys for 3 pods"),
             ("datanode.replicas=4", "keys for 3 pods"),
+            ("namespaces.runs.class=objects", "origin.folderClaim"),
             ("meta.shards=2", "must be 1"),
             ("encryption.enabled=true", "needs the Secret"),
         ],
     )
-    def test_a_value_that_contradicts_the_secrets_is_refused(self, value: str, refusal: str) -> None:
+    def test_a_value_that_cannot_work_is_refused(self, value: str, refusal: str) -> None:
         with pytest.raises(CommandError, match=refusal):
             sh(f"{HELM_UPGRADE} --dry-run=server --set {value}")
 
@@ -70,7 +72,8 @@ class TestTrial:
 
 class TestUpkeep:
     @pytest.fixture(scope="class")
-    def load(self) -> Iterator[Load]:
+    @classmethod
+    def load(cls) -> Iterator[Load]:
         GUIDE.follow("Start a cluster", {"trial=true": f"datanode.memory={NODE_MIB}MiB,datanode.minReadySeconds=0"})
         load = Load(Admin("cluster"), CLIENT)
         with load.client:

@@ -28,7 +28,8 @@ def set_tag(tag: str) -> None:
 
 class TestDiskTier:
     @pytest.fixture(scope="class")
-    def admin(self) -> Admin:
+    @classmethod
+    def admin(cls) -> Admin:
         shrink()
         edit("deploy/kubernetes/disk-tier/kustomization.yaml", "10GiB", "256MiB")
         edit(f"{EXAMPLE}/kustomization.yaml", r"values: \[quarry\]", "values: [quarry, engines]")

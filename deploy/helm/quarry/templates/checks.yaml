@@ -16,6 +16,16 @@
   {{- fail "origin.serviceAccount.annotations needs origin.serviceAccount.create" }}
 {{- end }}
 
+{{- /* Objects have a folder as their origin unless they name another. */}}
+{{- range $name, $options := .Values.namespaces }}
+  {{- $origin := get ($options | default dict) "origin" }}
+  {{- $class := get ($options | default dict) "class" }}
+  {{- $needsFolder := or (hasPrefix "folder:" $origin) (and (eq $class "objects") (not $origin)) }}
+  {{- if and $needsFolder (not $.Values.origin.folderClaim) }}
+    {{- fail (printf "set namespaces.%s.origin to a bucket or to none, or give it a folder with origin.folderClaim" $name) }}
+  {{- end }}
+{{- end }}
+
 {{- /* Other values depend on these settings, so each has a value of its own. */}}
 {{- $owned := dict "memory.region_bytes" "datanode.memory" "cache.drain_timeout" "datanode.drainSeconds" }}
 {{- range $section, $settings := .Values.datanode.settings }}
