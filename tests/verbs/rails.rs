@@ -1,4 +1,4 @@
-//! A data node and a client with two cards each, joined by links that can fail. Needs `tools/softroce-vm --rails 2`.
+//! A data node and a client with two cards each, joined by links that can fail. Needs `tools/dev/softroce-vm --rails 2`.
 
 use crate::{
     fences::{granted_again, slot},

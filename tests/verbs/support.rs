@@ -19,7 +19,7 @@ use std::{
 pub(crate) const MIB: usize = 1 << 20;
 /// The first data node.
 pub(crate) const NODE: NodeId = NodeId(101);
-/// Addresses of the card, which `tools/softroce-vm` assigns.
+/// Addresses of the card, which `tools/dev/softroce-vm` assigns.
 pub(crate) const NODE_IPS: [IpAddr; 2] = [card(1), card(2)];
 pub(crate) const CLIENT_IP: IpAddr = card(3);
 /// The timeout of calls that must fail at once, and the time in which they must.

@@ -151,7 +151,7 @@ def main() -> None:
     if arguments.mib < 4:
         parser.error("--mib must be at least 4")
     if not arguments.isolated:
-        subprocess.run([ROOT / "tools/emulators", "install", "stores"], check=True)
+        subprocess.run([ROOT / "tools/dev/emulators", "install", "stores"], check=True)
         unshare = ["unshare", "--map-root-user", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "sh"]
         os.execvp("unshare", [*unshare, sys.executable, *sys.argv, "--isolated"])
     with ExitStack() as cleanup:

@@ -1,6 +1,6 @@
 //! Runs Azurite, moto, MinIO and SeaweedFS on loopback for tests.
 //!
-//! `tools/emulators` installs and starts the servers. Every function blocks, and panics if the server misbehaves.
+//! `tools/dev/emulators` installs and starts the servers. Every function blocks, and panics if the server misbehaves.
 #![warn(missing_docs)]
 
 mod client;

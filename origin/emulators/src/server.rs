@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tools/emulators");
+const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tools/dev/emulators");
 /// What Azurite, moto, MinIO and SeaweedFS log when they listen.
 const READY: [&str; 4] = ["successfully listens on", "Running on", "API: http", "Start Seaweed S3 API Server"];
 const POLL: Duration = Duration::from_millis(25);

@@ -31,13 +31,13 @@ async fn moto_conforms() {
 }
 
 #[tokio::test]
-#[ignore = "needs MinIO; see tools/emulators"]
+#[ignore = "needs MinIO; see tools/dev/emulators"]
 async fn minio_conforms() {
     s3_store_conforms(Kind::Minio).await;
 }
 
 #[tokio::test]
-#[ignore = "needs SeaweedFS; see tools/emulators"]
+#[ignore = "needs SeaweedFS; see tools/dev/emulators"]
 async fn seaweedfs_conforms() {
     s3_store_conforms(Kind::SeaweedFs).await;
 }

@@ -61,7 +61,7 @@ class Store:
         self._port = reserve_port(cleanup)
         self.endpoint = f"http://{LOOPBACK}:{self._port}"
         self.url = f"az://{_ACCOUNT}/{CONTAINER}" if self._is_azure else f"s3://{CONTAINER}"
-        command, log = [str(ROOT / "tools/emulators"), kind, str(self._port), str(folder)], folder / "log"
+        command, log = [str(ROOT / "tools/dev/emulators"), kind, str(self._port), str(folder)], folder / "log"
         self.process = start(cleanup, command, log, STORE_KEY_ID=_KEY_ID, STORE_SECRET=_SECRET)
 
         def listens() -> bool:

@@ -222,7 +222,7 @@ mod tests {
 
     #[test]
     fn the_pages_and_plots_agree_with_the_results() {
-        let repository = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+        let repository = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..");
         let results = Results::load(&repository.join(RESULTS)).unwrap();
         let links = load_or_default(&repository.join(LINKS)).unwrap();
         for (path, text) in generate(&repository, &results, &links).unwrap() {

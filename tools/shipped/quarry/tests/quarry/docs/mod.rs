@@ -16,7 +16,7 @@ use std::{
 const UPDATE: &str = "QUARRY_WRITE_DOCS=1 tools/test --test=quarry docs::";
 
 fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").canonicalize().unwrap()
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..").canonicalize().unwrap()
 }
 
 fn read(path: &Path) -> String {

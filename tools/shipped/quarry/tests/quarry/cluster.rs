@@ -191,7 +191,7 @@ fn only_new_clusters_drain_on_stop_by_default() {
 fn the_script_refuses_mistakes_and_a_list_can_take_over_its_folder() {
     let dir = tempfile::tempdir().unwrap();
     let script = |arguments: &str| {
-        let mut script = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/cluster-files"));
+        let mut script = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../../deploy/cluster-files"));
         script.env("QUARRY", env!("CARGO_BIN_EXE_quarry")).env("SHARDS", "8").current_dir(dir.path());
         script.arg("cluster").args(arguments.split(' ')).output().unwrap()
     };

@@ -178,7 +178,7 @@ mod tests {
 
     #[test]
     fn the_figures_of_a_published_table_are_from_one_day_and_one_machine() {
-        let Links(all) = serde_json::from_str(include_str!("../../../../docs/performance/links.json")).unwrap();
+        let Links(all) = serde_json::from_str(include_str!("../../../../../docs/performance/links.json")).unwrap();
         for rows in [&ROWS[..], &OBJECT_ROWS] {
             let shown: Vec<_> = all.iter().filter(|it| rows.iter().any(|(case, ..)| it.case == *case)).collect();
             for it in &shown {

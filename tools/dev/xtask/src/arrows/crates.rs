@@ -205,7 +205,7 @@ fn forbidden_dependencies(packages: &[Package]) -> Vec<String> {
     let mut problems = Vec::new();
     for package in packages {
         let Some(may_use) = allowed.get(package.name.as_str()) else {
-            problems.push(format!("{} is not listed: add it to tools/xtask/src/arrows/crates.rs", package.name));
+            problems.push(format!("{} is not listed: add it to tools/dev/xtask/src/arrows/crates.rs", package.name));
             continue;
         };
         let used = package.dependencies.iter().filter(|it| it.path.is_some() && it.kind.as_deref() != Some("dev"));

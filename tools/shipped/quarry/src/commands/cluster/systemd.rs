@@ -14,7 +14,7 @@ use tokio::{
 pub(super) const USER: &str = "quarry";
 pub(super) const PROGRAM: &str = "/usr/bin/quarry";
 /// The file from which `systemd-sysusers` creates that user.
-pub(super) const SYSUSERS: &str = include_str!("../../../../../deploy/systemd/quarry.sysusers.conf");
+pub(super) const SYSUSERS: &str = include_str!("../../../../../../deploy/systemd/quarry.sysusers.conf");
 
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 /// A data node touches all its memory before it reports anything.
@@ -35,8 +35,8 @@ pub(super) struct Unit {
 impl Unit {
     pub(super) fn of(member: Member) -> Self {
         let (kind, template) = match member {
-            Member::Meta(_) => ("meta", include_str!("../../../../../deploy/systemd/quarry-meta@.service")),
-            Member::Data(_) => ("datanode", include_str!("../../../../../deploy/systemd/quarry-datanode@.service")),
+            Member::Meta(_) => ("meta", include_str!("../../../../../../deploy/systemd/quarry-meta@.service")),
+            Member::Data(_) => ("datanode", include_str!("../../../../../../deploy/systemd/quarry-datanode@.service")),
         };
         let name = format!("quarry-{kind}@{}", member.node().0);
         Self { name, template_name: format!("quarry-{kind}@.service"), template }

@@ -102,7 +102,7 @@ check_long() {
 # Runs the named suites, or all.
 long() {
     local suite chosen=${*:-$long_suites}
-    step emulators tools/emulators install
+    step emulators tools/dev/emulators install
     # shellcheck disable=SC2046 # one word per suite
     step build tools/suites build $(tools/suites list)
     step wheel tools/test-python --install

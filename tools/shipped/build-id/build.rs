@@ -20,14 +20,9 @@ const SOURCES: &[&str] = &[
     "datanode",
     "client",
     "gateway",
-    "tools/admin",
+    "tools/shipped",
     "tools/bench/Cargo.toml",
     "tools/bench/src",
-    "tools/common",
-    "tools/daemon",
-    "tools/keys",
-    "tools/local",
-    "tools/quarry",
 ];
 
 /// Subfolders that do not affect the binary.
@@ -36,7 +31,7 @@ const EXCLUDED: [&str; 9] =
 
 fn main() {
     let here = PathBuf::from(env::var_os("CARGO_MANIFEST_DIR").expect("cargo sets CARGO_MANIFEST_DIR"));
-    let root = here.ancestors().nth(2).expect("this package lies two folders below the workspace");
+    let root = here.ancestors().nth(3).expect("this package lies three folders below the workspace");
     let mut hash = DefaultHasher::new();
     for source in SOURCES {
         add(&mut hash, root, &root.join(source));

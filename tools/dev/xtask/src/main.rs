@@ -52,7 +52,7 @@ enum Command {
 
 #[expect(clippy::print_stdout, reason = "prints the result of the task")]
 fn main() -> ExitCode {
-    let root = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../..");
+    let root = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../..");
     let result = root.canonicalize().map_err(Into::into).and_then(|root| match Cli::parse().command {
         Command::Arrows => arrows::check(&root).map_err(Into::into),
         Command::Libfabric(args) => libfabric::run(&root, &args).map_err(Into::into),

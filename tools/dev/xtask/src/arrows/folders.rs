@@ -55,7 +55,7 @@ impl Layers<'_> {
             return Vec::new();
         }
         let Some(own) = self.rank(module[0]) else {
-            return vec![format!("{} has no layer: add it to tools/xtask/src/arrows/folders.rs", module[0])];
+            return vec![format!("{} has no layer: add it to tools/dev/xtask/src/arrows/folders.rs", module[0])];
         };
         let lines = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default().lines();
         let code: String = lines.map(|line| line.split("//").next().unwrap_or_default()).collect::<Vec<_>>().join(" ");
