@@ -43,10 +43,11 @@ async fn a_filling_disk_warns_then_stops_growth_until_it_has_room() {
 
     fill(disk, 12);
     health_says(&cluster, "its disk is almost full").await;
-    // A new client has no open grant, whose commits would still pass.
+    // A new client has no open grant, whose commits would still pass. Puts also succeed until the leader has heard of
+    // the full disk, so each needs a key of its own.
     let put = async || {
         let client = cluster.client_with(Options { timeout: Duration::from_secs(2), ..Options::default() }).await;
-        patiently(client.namespace(&values.info().name)).await.unwrap().put("new", "value").await
+        patiently(client.namespace(&values.info().name)).await.unwrap().put(fresh_name("early"), "value").await
     };
     let refused = async || put().await.err().filter(|error| matches!(error, PutError::NoSpace { .. }));
     let refusal = soon("a put is refused", refused).await;
