@@ -1,13 +1,13 @@
 # shellcheck shell=bash disable=SC2154 # tools/test sets cargo_test
 # The suites of `tools/test --long`, which sources this file. Unlike the gate, they load the host's libfabric.
 
-long_suites="programs libfabric abuse journal origins protocol costs verbs checkpoints overload soak losses engines s3 upgrade deploy kubernetes bare dist"
+long_suites="manual programs libfabric abuse journal origins protocol costs verbs checkpoints overload soak losses engines s3 upgrade deploy kubernetes bare dist"
 
 # The programs that a suite needs, beyond those that tools/setup installs.
 programs_of() {
     case $1 in
         programs) echo kubectl promtool chromium systemd-analyze ;;
-        origins | verbs | checkpoints | s3) echo micromamba ;;
+        manual | origins | verbs | checkpoints | s3) echo micromamba ;;
         deploy) echo mmdebstrap kubectl podman runc iptables nsenter ;;
         kubernetes) echo micromamba mmdebstrap buildah catatonit containerd runc /usr/lib/cni/ptp iptables ip curl openssl ;;
         overload) echo ip tc curl unshare ;;
@@ -20,6 +20,7 @@ programs_of() {
 run_long() {
     local scenario release
     case $1 in
+        manual) step manual tools/dev/manual/build ;;
         programs) optional ;;
         libfabric)
             suites "fabric client e2e faults crash"
@@ -73,9 +74,9 @@ run_long() {
         upgrade) step upgrade cargo xtask upgrade --built ;;
         deploy | bare) step "$1" cargo xtask "$1" ;;
         kubernetes)
-            # The suite `upgrade` builds release 0.3.0.
+            # The test of the upgrade from release 0.3.0 builds its programs.
             release=$target/upgrade/15063a48
-            [ -x "$release/raft-admin" ] || run_long upgrade
+            [ -x "$release/raft-admin" ] || step upgrade-0.3.0 cargo xtask upgrade --built 15063a48
             step kubernetes "$target/python/bin/python" tests/kubernetes/run.py --released "$release"
             ;;
         dist) step dist cargo xtask dist --test ;;
