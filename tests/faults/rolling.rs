@@ -1,4 +1,4 @@
-//! Checks which values survive a rolling restart of data nodes without drains, as in docs/operate/maintain.md.
+//! Checks which values survive a rolling restart of data nodes without drains, as in docs/reference/drains.md.
 
 use crate::duplicates::ready;
 use quarry_client::PutItem;

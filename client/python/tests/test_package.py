@@ -22,10 +22,10 @@ def test_the_readme_prints_a_stored_value() -> None:
 def test_the_readme_saves_and_resumes_a_model(own_cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("QUARRY_CLUSTER", str(own_cluster.file))
     subprocess.run([find_command(), "namespace", "create", "trials", "--class", "objects"], check=True)
-    save, resume = code_blocks("README.md", "python")[1].split("step = ")
-    forget = "saved = model.weight.clone()\nmodel = torch.nn.Linear(4, 4)\n"
-    after = "print(step, torch.equal(model.weight, saved))"
-    assert run_python(f"{save}{forget}step = {resume}{after}") == "100 True\n"
+    script = code_blocks("README.md", "python")[1] + "print(model.weight.tolist())"
+    start, weights = run_python(f"import torch; torch.manual_seed(1)\n{script}").splitlines()
+    assert start == "starting at step 0"
+    assert run_python(f"import torch; torch.manual_seed(2)\n{script}") == f"starting at step 100\n{weights}\n"
 
 
 def test_the_readme_connects_vllm_as_the_guide_does() -> None:
@@ -70,8 +70,7 @@ def test_two_processes_share_blocks_as_the_manual_says(
     own_cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("QUARRY_CLUSTER", str(own_cluster.file))
-    prefill, decode = code_blocks("docs/use/engines/README.md", "python")
-    [adapter] = code_blocks("docs/use/engines/custom.md", "python")
+    prefill, decode, adapter = code_blocks("docs/use/engines/custom.md", "python")
     assert run_python(prefill) == "stored [True, True, True]\n"
     assert run_python(decode) == "found [True, True, True, False] loaded [0, 1, 2]\n"
     assert run_python(adapter) == ""
