@@ -2,7 +2,7 @@
 """Measures the disk tier of one data node. The needs are those of `scenario.py`, numpy, and loop devices for `frozen`.
 
 load     a long prompt returns to memory after a restart, beside direct reads of the same files
-restart  the prefix hits that remain after an orderly restart and after a kill, for blocks with parts and a group
+restart  the prefix hits that remain after an orderly restart and after a kill, for blocks of two buffers in a group
 frozen   the rate of puts into a full cache: without a disk, with one, and with a frozen one
 memory   a meta node's memory per value that is only on disk
 """
@@ -51,13 +51,13 @@ class Rig:
     def engine(self) -> Any:
         from quarry_store.blocks import BlockClient
 
-        return BlockClient(CLUSTER_FILE, credentials=CREDENTIALS, budget=60)
+        return BlockClient(CLUSTER_FILE, credentials=CREDENTIALS, budget=60, key_format=2)
 
-    def store(self, engine: Any, keys: list[str], parts: int = 1, group: str | None = None) -> None:
+    def store(self, engine: Any, keys: list[Any], buffers: int = 1) -> None:
         for at in range(0, len(keys), CALL_BLOCKS):
             some = keys[at : at + CALL_BLOCKS]
-            blocks = [np.array_split(block, parts) for block in self.data[: len(some)]]
-            assert all(engine.store(some, blocks, group=group).wait().ok)
+            blocks = [np.array_split(block, buffers) for block in self.data[: len(some)]]
+            assert all(engine.store(some, blocks).wait().ok)
 
     def on_disk(self) -> int:
         return round(self.cluster.metric(METAS[:1], "quarry_meta_disk_values"))
@@ -103,16 +103,17 @@ def load(folder: Path) -> dict[str, Any]:
 def restart(folder: Path) -> dict[str, Any]:
     rig = Rig(folder, 2048, 8192)
 
-    def store(name: str) -> list[list[str]]:
-        engine, prompts = rig.engine(), [[f"{name}-{prompt}-{it}" for it in range(32)] for prompt in range(12)]
+    def store(name: str) -> list[list[Any]]:
+        engine = rig.engine()
+        prompts = [engine.keys(f"{name}-{prompt}-", map(str, range(32)), group="model") for prompt in range(12)]
         for keys in prompts:
-            rig.store(engine, keys, parts=2, group="model")
+            rig.store(engine, keys, buffers=2)
         return prompts
 
-    def hits(prompts: list[list[str]]) -> float:
+    def hits(prompts: list[list[Any]]) -> float:
         engine, found = rig.engine(), 0
         for keys in prompts:
-            found += leading(list(engine.lookup(keys, group="model").wait().ok))
+            found += leading(list(engine.lookup(keys).wait().ok))
             engine.unlock(keys)
         return round(found / sum(map(len, prompts)), 3)
 

@@ -34,7 +34,7 @@ from harness.waits import TIMEOUT
 
 MIB = 1 << 20
 BUCKET = "bench"
-EMULATORS = Path(__file__).parents[1].absolute() / "emulators"
+EMULATORS = Path(__file__).resolve().parents[1] / "dev/emulators"
 
 
 class Bench:

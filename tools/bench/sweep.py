@@ -24,7 +24,7 @@ from pathlib import Path
 
 from fleet import sandbox
 from fleet.options import Options
-from harness.command_line import folder, positive, print_row
+from harness.command_line import folder, output_file, positive, print_row, write_figures
 from harness.waits import TIMEOUT
 from overload.cell import BOTTLENECKS, WORKLOADS, Cell, Figures
 from overload.measure import measure
@@ -51,6 +51,7 @@ def parse() -> argparse.Namespace:
     add("--jobs", type=positive, default=1, help="cells that run side by side [default: 1]")
     add("--dir", type=folder, default=Options.dir, help="a folder on a disk, for the journals [default: %(default)s]")
     add("--logs", type=folder, help="keeps the nodes' logs and the callers' debug logs below this folder")
+    add("--out", type=output_file, help="a JSON file to write too, if all cells finish")
     add("--cell", type=lambda text: Cell(**json.loads(text)), help=argparse.SUPPRESS)
     args = parser.parse_args()
     if not all(0 < load <= 1000 for load in args.loads):
@@ -110,6 +111,15 @@ def report(cell: Cell, figures: Figures | str) -> bool:
     return not faults
 
 
+def save(file: Path, finished: list[tuple[Cell, Figures]]) -> None:
+    cases: dict[str, float] = {}
+    for cell, figures in finished:
+        case = f"sweep/{cell.name}/{cell.bottleneck}/load{cell.load:g}/callers{cell.callers}"
+        cases |= {f"{case}/{it}": getattr(figures, it) for it in ("useful", "wire", "disk", "slowest_s", "cpu_idle")}
+        cases[f"{case}/failed"] = sum(figures.errors.values()) / figures.calls
+    write_figures(file, cases)
+
+
 def main() -> None:
     args = parse()
     if args.cell:
@@ -121,8 +131,15 @@ def main() -> None:
 
     cells = cells_of(args)
     print_row("workload", "bottleneck", "load", "useful", "wire", "disk", "failed", "slowest", "CPU", "notes")
+    held, finished = 0, []
     with ThreadPoolExecutor(args.jobs) as pool:
-        held = sum(map(report, cells, pool.map(run_in_child, cells)))
+        for cell, figures in zip(cells, pool.map(run_in_child, cells), strict=True):
+            held += report(cell, figures)
+            if isinstance(figures, Figures):
+                finished.append((cell, figures))
+
+    if args.out and len(finished) == len(cells):
+        save(args.out, finished)
     if held < len(cells):
         sys.exit(f"{len(cells) - held} of {len(cells)} cells fell")
 

@@ -3,12 +3,11 @@
 //! They count the steps in ordered maps, which hold everything that grows, and compare a cluster with one that has
 //! sixteen times its memory. A walk over all extents, slabs or values would cost sixteen times as much there.
 
-#[path = "../tests/figures/rig.rs"]
-mod rig;
-
-use crate::ordered::STEPS;
+use crate::{
+    ordered::STEPS,
+    rig::{Cost, Rig, Shape},
+};
 use quarry_wire::ids::NodeId;
-use rig::{Cost, Rig, Shape};
 
 const SMALL: Shape = Shape {
     nodes: 3,

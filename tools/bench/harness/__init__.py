@@ -1,4 +1,4 @@
-"""Starts and stops everything that the Python benchmarks of `tools/bench` and `client/python/bench` measure.
+"""Starts and stops everything that the Python benchmarks measure.
 
 processes     child processes, and the host on which they start
 network       free ports on loopback

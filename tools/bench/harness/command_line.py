@@ -1,6 +1,7 @@
 """The types with which the benchmarks check their arguments, and the rows of the tables that they print."""
 
 import argparse
+import json
 import os
 import shutil
 from pathlib import Path
@@ -29,6 +30,11 @@ def positive(text: str) -> int:
     if int(text) < 1:
         raise argparse.ArgumentTypeError("expected at least 1")
     return int(text)
+
+
+def write_figures(file: Path, figures: dict[str, float]) -> None:
+    """Writes them as rows like those of `quarry bench`."""
+    file.write_text(json.dumps({"rows": [{"case": case, "value": value} for case, value in figures.items()]}, indent=1))
 
 
 def print_row(*cells: str) -> None:

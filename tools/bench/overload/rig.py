@@ -82,7 +82,8 @@ def engine_traffic() -> Iterator[EngineCounts]:
     """Meanwhile, a block client with the default budget stores one block after the other, and loads it back."""
     from quarry_store.blocks import BlockClient
 
-    engine, counts, ended = BlockClient(CLUSTER_FILE, credentials=CREDENTIALS), EngineCounts(), threading.Event()
+    engine = BlockClient(CLUSTER_FILE, credentials=CREDENTIALS, key_format=2)
+    counts, ended = EngineCounts(), threading.Event()
 
     def serve() -> None:
         while not ended.wait(ENGINE_PAUSE_SECONDS):

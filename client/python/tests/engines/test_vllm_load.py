@@ -216,8 +216,8 @@ def test_a_wrong_extra_wait_is_refused(small: Start, value: object) -> None:
 def test_the_serving_benchmark_gets_its_hits_with_32_users(
     folder: Path, cluster: LocalCluster, namespace: Namespace, monkeypatch: pytest.MonkeyPatch, workload: str
 ) -> None:
-    monkeypatch.syspath_prepend(ROOT / "client/python/bench")
-    monkeypatch.setattr("serving_server.CPU_BLOCKS", 1024)
+    monkeypatch.syspath_prepend(ROOT / "tools/bench")
+    monkeypatch.setattr("servers.vllm_model.CPU_BLOCKS", 1024)
     from serving import RECIPE, Server, measure
 
     patient = {"cluster": str(cluster.file), "namespace": namespace.name, "budget": 30, "extra_wait": 60}

@@ -37,8 +37,8 @@ enum Command {
     /// Make the files of a release in target/release-files: a wheel, an archive of the commands, and checksums. Needs
     /// micromamba, python3 with venv, and PyPI.
     Dist(dist::DistArgs),
-    /// Measure a release build, and write the tables and plots of docs/performance.md and the README. Needs python3 with
-    /// venv and pip, PyPI, and redis-server or root to install it.
+    /// Measure the release wheel beside other stores, and write the figures of docs/performance.md and the README. Needs
+    /// root, python3 with venv, and PyPI.
     Figures(figures::FiguresArgs),
     /// Run the fabric and cluster tests on libfabric 2.5 from a pinned wheel. Needs python3 with pip, and PyPI.
     Libfabric(libfabric::LibfabricArgs),
@@ -47,7 +47,7 @@ enum Command {
     /// Run the cluster simulation over many seeds.
     Sim(sim::SimArgs),
     /// Build the earlier releases from git, and test a rolling update from each.
-    Upgrade(suites::BuildArgs),
+    Upgrade(upgrade::UpgradeArgs),
 }
 
 #[expect(clippy::print_stdout, reason = "prints the result of the task")]

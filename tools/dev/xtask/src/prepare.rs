@@ -1,18 +1,14 @@
-//! Builds and installs what the benchmarks need.
+//! Builds and installs what several tasks need.
 
 use crate::{
     execute::{ExecuteError, execute},
     page::FileError,
 };
 use std::{
-    env, fs, io,
+    env, fs,
     path::{Path, PathBuf},
-    process::{Command, Stdio},
+    process::Command,
 };
-
-pub(crate) const MOONCAKE: &str = "mooncake-transfer-engine-non-cuda==0.3.13.post1";
-/// The folder of the Python benchmarks, within the repository.
-pub(crate) const SCRIPTS: &str = "client/python/bench";
 
 /// Why an environment was not created.
 #[derive(Debug, thiserror::Error)]
@@ -34,26 +30,6 @@ pub(crate) fn dist(repository: &Path, packages: &[&str]) -> Result<PathBuf, Exec
     build.current_dir(repository).args(["build", "--locked", "--profile", "dist"]);
     execute("cargo build", build.args(packages.iter().map(|name| format!("--package={name}"))))?;
     Ok(target(repository).join("dist"))
-}
-
-/// Installs a server if it is missing. With an init system Debian also starts an instance, which stays idle and does
-/// not use the benchmark's ports.
-pub(crate) fn server(program: &str, package: &str) -> Result<(), ExecuteError> {
-    match Command::new(program).arg("--version").stdout(Stdio::null()).status() {
-        Ok(_) => Ok(()),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            let apt = |words: &[&str]| {
-                let mut command = Command::new("apt-get");
-                command.env("DEBIAN_FRONTEND", "noninteractive").arg("-qq").args(words);
-                command
-            };
-            // The package lists may be missing or stale.
-            execute("apt-get update", &mut apt(&["update"]))?;
-            let mut install = apt(&["install", "-y", "--no-install-recommends", package]);
-            execute(&format!("apt-get install {package}"), &mut install)
-        }
-        Err(source) => Err(ExecuteError::Missing { what: program.to_owned(), source }),
-    }
 }
 
 /// Creates a Python environment unless it is up to date. Each of `installs` is one call of pip.

@@ -39,7 +39,7 @@ fn rust_files(root: &Path) -> Result<Vec<PathBuf>, CheckError> {
         for entry in fs::read_dir(&folder).map_err(io)? {
             let path = entry.map_err(io)?.path();
             let name = path.file_name().unwrap_or_default().to_string_lossy();
-            if path.is_dir() && !name.starts_with('.') && name != "target" {
+            if path.is_dir() && !path.is_symlink() && !name.starts_with('.') && name != "target" {
                 folders.push(path);
             } else if path.extension().is_some_and(|it| it == "rs") {
                 files.push(path);

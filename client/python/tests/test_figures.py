@@ -1,0 +1,98 @@
+"""What `cargo xtask figures` makes of its results. Measuring needs root, and `--tiny` tries it."""
+
+import json
+import re
+import sys
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+sys.path.append(str(Path(__file__).parents[3] / "tools/bench"))
+
+from figures import summary, svg
+from figures.__main__ import measure_each
+from figures.pages import RESULTS, generate, replace_block
+from figures.parts import Part, read_phases
+from figures.results import FiguresError, Measured, Results, Setup
+from figures.tables import call_us, number, share_of_limit
+from figures.testbed import ROOT
+
+SETUP = Setup("command", "build", "sha256", "processors", "system", "software")
+
+
+def test_the_pages_and_charts_agree_with_the_results() -> None:
+    for path, text in generate(ROOT, Results.load(ROOT / RESULTS)).items():
+        assert (ROOT / path).read_text() == text, f"{path} is out of date: run `cargo xtask figures --render`"
+
+
+@pytest.mark.parametrize("name", vars(SETUP))
+def test_results_of_another_build_or_machine_are_not_mixed(name: str) -> None:
+    results = Results()
+    results.continue_with(SETUP)
+    results.continue_with(SETUP)
+    with pytest.raises(FiguresError, match=f"have the {name}"):
+        results.continue_with(replace(SETUP, **{name: "other"}))
+
+
+def test_neither_a_failed_part_nor_an_interrupt_costs_the_other_parts(tmp_path: Path) -> None:
+    def measure(part: Part) -> Measured:
+        if part.command == "fails":
+            raise FiguresError
+        if part.command == "interrupted":
+            raise KeyboardInterrupt
+        return Measured("today", 1, {part.command: 1})
+
+    file, results = tmp_path / "results.json", Results(SETUP)
+    assert measure_each([Part("fails"), Part("a")], measure, results, file) == ["fails"]
+    with pytest.raises(KeyboardInterrupt):
+        measure_each([Part("b"), Part("interrupted")], measure, results, file)
+    assert Results.load(file).figures == {"a": 1, "b": 1}
+
+
+@pytest.mark.parametrize(
+    ("ours", "as_time", "as_rate"),
+    [(1, "ahead", "behind"), (2.05, "level", "behind"), (3, "behind", "behind"), (5, "behind", "ahead")],
+)
+def test_a_verdict_is_against_the_best_rival(ours: float, as_time: str, as_rate: str) -> None:
+    values = {"quarry": ours, "mooncake": 2, "redis": 4}
+    [time], [rate] = (summary.compare("", unit, values) for unit in (summary.SECONDS, summary.GIB_S))
+    assert (time.verdict, time.rival) == (as_time, "Mooncake")
+    assert (rate.verdict, rate.rival) == (as_rate, "Redis")
+
+
+def test_a_missing_rival_gives_no_verdict() -> None:
+    assert summary.compare("", summary.SECONDS, {"quarry": 1, "mooncake": None, "redis": 4}) == []
+
+
+def test_the_readme_names_each_loss_on_the_links() -> None:
+    text = summary.headlines({"links/quarry/grow/joined/of_ideal": 0.83, "links/mooncake/grow/joined/of_ideal": 0.91})
+    assert "behind in 1: when four put after a join (0.83 of their rate against 0.91)" in text
+
+
+def test_a_share_shows_the_failures_of_one_round_and_a_busy_cpu() -> None:
+    good = {"of_ideal": 0.8, "done": 1, "by_bytes": 1, "client_wire": 1, "cpu_idle": 0.01}
+    report = json.dumps({"get 0": good, "get 1": good | {"of_ideal": 0.1, "done": 0.7}, "get 2": good})
+    assert share_of_limit(read_phases("hot", report), "hot/get", "of_ideal") == "0.80† (10% failed)"
+
+
+def test_a_get_counts_with_its_faster_form() -> None:
+    figures = {"calls/redis/get/4KiB/batch1": 9, "calls/redis/get_into/4KiB/batch1": 3}
+    assert [call_us(figures, store, "get", 4, 1) for store in ("redis", "quarry")] == [3, None]
+
+
+def test_numbers_keep_the_digits_that_matter() -> None:
+    assert " ".join(map(number, [1234.4, 12.34, 1.234, 0.123, 0.00123, 0, None])) == "1,234 12.3 1.23 0.12 0.0012 0 –"
+
+
+def test_bars_and_points_are_proportional_to_their_values() -> None:
+    series = [svg.Series("a", "red", [svg.Mark(value, "") for value in (1, 0.25, None)])]
+    assert re.findall(r'width="(\S+)" height="15"', svg.bars("", "abc", series)) == ["380.0", "95.0", "0.0"]
+    assert 'points="96.0,90.0 376.0,210.0"' in svg.curves("", "", [1, 4, 16], series)
+
+
+def test_only_the_block_between_its_markers_is_replaced() -> None:
+    page = "a<!-- begin x -->old<!-- end x -->b<!-- begin y -->"
+    assert replace_block(page, "x", "new") == page.replace("old", "\n\nnew\n\n")
+    with pytest.raises(FiguresError, match="end y"):
+        replace_block(page, "y", "new")

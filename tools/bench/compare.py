@@ -1,0 +1,84 @@
+"""Compares the Python client with the Rust client on one local cluster, and with Mooncake and Redis if installed.
+
+The contenders take turns. Each cell is the median of the rounds. Needs numpy, and cargo for the Rust client.
+"""
+
+import argparse
+import json
+import subprocess
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+from statistics import median
+
+from harness.command_line import output_file, print_row
+from harness.mooncake import has_mooncake, start_mooncake
+from harness.processes import Host, Process
+from harness.quarry import start_touched_cache
+from harness.redis import has_redis, start_redis
+
+HERE = Path(__file__).resolve().parent
+CONTENDERS = [sys.executable, "-m", "calls.contenders"]
+RUST_CONTENDER = ["--package", "quarry-python", "--features", "command", "--example", "rust_contender"]
+OPERATIONS = ["put", "get", "get_into"]
+# Value size, values per call and values per round.
+CASES = [
+    (4 << 10, 1, 100),
+    (4 << 10, 100, 1000),
+    (64 << 10, 1, 100),
+    (64 << 10, 100, 1000),
+    (1 << 20, 1, 100),
+    (1 << 20, 100, 100),
+]
+WARM_UP_ROUNDS = 2
+
+
+def compare(contenders: dict[str, Process], rounds: int) -> list[dict[str, object]]:
+    """Prints a table of rates, and returns the microseconds per call as rows like those of `quarry bench`."""
+    rows: list[dict[str, object]] = []
+    print_row("case", *(f"{name} GiB/s" for name in contenders), *(f"÷ {name}" for name in list(contenders)[1:]))
+    print_row("---", *["---:"] * (2 * len(contenders) - 1))
+    for size, batch, count in CASES:
+        seconds: dict[str, list[list[float]]] = {name: [] for name in contenders}
+        for _ in range(WARM_UP_ROUNDS + rounds):
+            for name, process in contenders.items():
+                seconds[name].append(process.request(size, batch, count))
+        for index, operation in enumerate(OPERATIONS):
+            medians = {name: median(it[index] for it in own[-rounds:]) for name, own in seconds.items()}
+            for name, took in medians.items():
+                case = f"{name.lower()}/{operation}/{size >> 10}KiB/batch{batch}"
+                rows.append({"case": f"calls/{case}", "value": took * 1e6 * batch / count, "unit": "us"})
+            rates = [size * count / 2**30 / took for took in medians.values()]
+            ratios = (f"{rates[0] / rate:.2f}" for rate in rates[1:])
+            print_row(f"{operation} {batch} x {size >> 10} KiB", *(f"{rate:.3g}" for rate in rates), *ratios)
+    return rows
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--rounds", type=int, default=11)
+    parser.add_argument("--profile", default="dist", help="the Cargo profile of the Rust client")
+    parser.add_argument("--memory-gib", type=int, default=8, help="deleted values occupy it for some seconds")
+    parser.add_argument("--no-rust", action="store_true", help="leave out the Rust client")
+    parser.add_argument("--out", type=output_file, help="a JSON file to write too")
+    arguments = parser.parse_args()
+    example = ["--locked", "--profile", arguments.profile, *RUST_CONTENDER]
+    if not arguments.no_rust:
+        subprocess.run(["cargo", "build", *example], cwd=HERE, check=True)
+    with ExitStack() as cleanup:
+        file = start_touched_cache(cleanup, arguments.memory_gib)
+        host = Host(cleanup, working_folder=HERE)
+        contenders = {"Python": host.start("Python", *CONTENDERS, "quarry", file)}
+        if not arguments.no_rust:
+            contenders["Rust"] = host.start("Rust", "cargo", "run", "--quiet", *example, file)
+        if has_mooncake():
+            contenders["Mooncake"] = host.start("Mooncake", *CONTENDERS, "mooncake", start_mooncake(cleanup))
+        if has_redis():
+            contenders["Redis"] = host.start("Redis", *CONTENDERS, "redis", str(start_redis(cleanup)))
+        rows = compare(contenders, arguments.rounds)
+    if arguments.out:
+        arguments.out.write_text(json.dumps({"rows": rows}, indent=1))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,126 @@
+"""Where Quarry is ahead and where it is behind. Each verdict follows from the figures, against the best rival."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from .parts import USERS
+from .results import Figures
+from .tables import CACHES, LINKS, NAMES, TIERS, call_us, markdown, number
+
+VERDICTS = ("ahead", "level", "behind")
+# Closer figures count as level. docs/performance.md states this margin.
+LEVEL_RATIO_MAX = 1.05
+
+
+@dataclass(frozen=True)
+class Unit:
+    suffix: str
+    is_more_better: bool
+    scale: float = 1
+
+
+SECONDS = Unit(" s", is_more_better=False)
+MICROS_AS_MS = Unit(" ms", is_more_better=False, scale=1e-3)
+AMOUNT = Unit("", is_more_better=True)
+GIB_S = Unit(" GiB/s", is_more_better=True)
+
+
+@dataclass(frozen=True)
+class Comparison:
+    label: str
+    verdict: str
+    ours: str
+    rival: str
+    theirs: str
+
+
+def compare(label: str, unit: Unit, values: dict[str, float | None]) -> list[Comparison]:
+    """Returns no comparison if a store's figure is missing, because that store might have been the best."""
+    rivals = {store: value for store, value in values.items() if value is not None}
+    if len(rivals) < len(values):
+        return []
+    ours = rivals.pop("quarry")
+    theirs, rival = (max if unit.is_more_better else min)((value, store) for store, value in rivals.items())
+
+    if max(ours, theirs) <= LEVEL_RATIO_MAX * min(ours, theirs):
+        verdict = "level"
+    else:
+        verdict = "ahead" if (ours > theirs) == unit.is_more_better else "behind"
+    our_text, their_text = (number(it, unit.scale) + unit.suffix for it in (ours, theirs))
+    return [Comparison(label, verdict, our_text, NAMES[rival], their_text)]
+
+
+def overview(figures: Figures) -> str:
+    """The summary of docs/performance.md."""
+    comparisons = _serving(figures) + _calls(figures) + _rates(figures)
+    comparisons.sort(key=lambda it: VERDICTS.index(it.verdict))
+    rows = [[it.label, it.verdict, it.ours, f"{it.rival}: {it.theirs}"] for it in comparisons]
+    return f"{markdown([['case', 'Quarry is', 'Quarry', 'best rival'], *rows])}\n\n{_links(figures)}"
+
+
+def headlines(figures: Figures) -> str:
+    """The summary of the README."""
+    lines = []
+    for verdict in VERDICTS:
+        own = [it for it in _calls(figures) if it.verdict == verdict]
+        if cases := [f"{it.label} ({it.ours}; {it.rival} {it.theirs})" for it in own]:
+            lines.append(f"- Quarry is **{verdict}** on {_listed(cases)}.")
+    return "\n".join([*lines, "", _links(figures)])
+
+
+def _serving(figures: Figures) -> list[Comparison]:
+    def tiers(users: int, name: str) -> dict[str, float | None]:
+        return _by_store(figures, f"serving/{{}}/conversations/{users}/{name}", TIERS)
+
+    few, many = USERS[1], USERS[-1]
+    return [
+        *compare(f"vLLM's first token, {few} users", SECONDS, tiers(few, "median_wait")),
+        *compare(f"vLLM's first token, {many} users", SECONDS, tiers(many, "median_wait")),
+        *compare(f"vLLM's longest step, {many} users", SECONDS, tiers(many, "longest_step")),
+    ]
+
+
+def _calls(figures: Figures) -> list[Comparison]:
+    times = {
+        "finding and loading a prompt of 96 MiB": _by_store(figures, "prefix/{}/hit/48x2MiB"),
+        "finding and loading 1 MiB": _by_store(figures, "prefix/{}/hit/4x256KiB"),
+        "a lookup alone": _by_store(figures, "prefix/{}/lookup/4x256KiB"),
+        "storing 96 MiB": _by_store(figures, "prefix/{}/store/48x2MiB"),
+        "storing 1 MiB": _by_store(figures, "prefix/{}/store/4x256KiB"),
+        "one get of 4 KiB": {store: call_us(figures, store, "get", 4, 1) for store in CACHES},
+        "one put of 4 KiB": {store: call_us(figures, store, "put", 4, 1) for store in CACHES},
+    }
+    return [it for label, values in times.items() for it in compare(label, MICROS_AS_MS, values)]
+
+
+def _rates(figures: Figures) -> list[Comparison]:
+    def pair(ours: str, rival: str, theirs: str) -> dict[str, float | None]:
+        return {"quarry": figures.get(ours), rival: figures.get(theirs)}
+
+    lookups = pair("conversation/quarry1/rate", "mooncake", "conversation/mooncake/rate")
+    durable = "durable/redis/1MiB/copies1/best"
+    return [
+        *compare("lookups per second", AMOUNT, lookups),
+        *compare("puts into a full cache", GIB_S, _by_store(figures, "full/{}/full_gib_s")),
+        *compare("durable puts of 1 MiB", GIB_S, pair(durable, "redis", f"{durable}/reference_value")),
+    ]
+
+
+def _links(figures: Figures) -> str:
+    """Counts all cases, and names each one in which Quarry is behind."""
+    cases = []
+    for phase, label in LINKS.items():
+        cases += compare(label, AMOUNT, _by_store(figures, f"links/{{}}/{phase}/of_ideal", ["quarry", "mooncake"]))
+
+    counts = [f"{verdict} in {sum(it.verdict == verdict for it in cases) or 'none'}" for verdict in VERDICTS]
+    text = f"Of {len(cases)} cases against Mooncake in which the links are the limit, Quarry is {_listed(counts)}"
+    losses = [f"{it.label} ({it.ours} of their rate against {it.theirs})" for it in cases if it.verdict == "behind"]
+    return f"{text}: when {_listed(losses)}." if losses else f"{text}."
+
+
+def _by_store(figures: Figures, case: str, stores: Sequence[str] = CACHES) -> dict[str, float | None]:
+    return {store: figures.get(case.format(store)) for store in stores}
+
+
+def _listed(items: list[str]) -> str:
+    return f"{', '.join(items[:-1])} and {items[-1]}" if len(items) > 1 else items[0]

@@ -1,0 +1,198 @@
+"""The tables of docs/performance/tables.md. A figure that the results lack is a dash."""
+
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import product
+
+from .parts import DOCUMENT_USERS, LINK_STORES, RANKS, USERS
+from .results import Figures
+
+MISSING = "–"
+NAMES = {
+    "quarry": "Quarry",
+    "mooncake": "Mooncake",
+    "redis": "Redis",
+    "sockets": "plain sockets",
+    "files": "vLLM's file tier",
+    "none": "no store",
+}
+CACHES = ("quarry", "mooncake", "redis")
+TIERS = ("quarry", "files", "none")
+# With a smaller share of idle CPU, the cores may have been the limit instead of the links or disks.
+CPU_IDLE_MIN = 0.05
+SHAPES = {
+    "4x256KiB": "4 × 256 KiB",
+    "8x2x128KiB": "8 × 2 × 128 KiB, grouped",
+    "512x70KB": "512 × 70 KB, grouped",
+    "48x2MiB": "48 × 2 MiB",
+    "32x2x1.25MiB": "32 × 2 × 1.25 MiB, grouped",
+}
+STEPS = {"miss": "lookup that misses", "lookup": "lookup that hits", "hit": "lookup and load", "store": "store"}
+SIZES = {4: "4 KiB", 64: "64 KiB", 1024: "1 MiB"}
+LINKS = {
+    "scale/put": "eight clients put",
+    "scale/get": "eight clients get",
+    "hot/get": "eight get one prefix",
+    "one/put": "one fast client puts",
+    "one/get": "one fast client gets",
+    "grow/joined": "four put after a join",
+}
+OBJECT_LINKS = {
+    "checkpoint/save": "eight clients save an object each",
+    "checkpoint/load own": "each loads its own",
+    "checkpoint/load same": "all load the same one",
+    "checkpoint/load origin": "all load one from the origin",
+}
+# The label of each case, and that of its reference.
+RATES = {
+    "put/1MiB/copies1/best": ("cache put, 1 MiB", "raw fabric"),
+    "get/1MiB/best": ("cache get, 1 MiB", "raw fabric"),
+    "durable/put/1MiB/copies1/best": ("durable put, 1 MiB", "disk"),
+    "durable/redis/1MiB/copies1/best": ("durable put, 1 MiB", "Redis, `appendfsync always`"),
+    "durable/put/1MiB/copies2/writers64": ("durable put, 1 MiB, two copies, 64 writers", "disk"),
+    "durable/put/1MiB/copies2/writers1": ("durable put, 1 MiB, two copies, one writer", "disk"),
+    "durable/put/4KiB/copies2/writers16": ("durable put, 4 KiB, two copies, 16 writers", "disk"),
+    "durable/put/4KiB/copies2/writers1": ("durable put, 4 KiB, two copies, one writer", "disk"),
+    "object/put/streams1": ("object put, two copies", "the slower of fabric and disk"),
+    "object/get/streams1": ("object get", "the slower of fabric and disk"),
+    "object/upload": ("object upload", "a plain client, from memory"),
+    "encryption/durable/put/1MiB": ("encrypted durable put, 1 MiB, two copies", "not encrypted"),
+    "encryption/object/get": ("encrypted object get", "not encrypted"),
+}
+
+# The first row is the header.
+Rows = Iterator[list[str]]
+
+
+def all_tables(figures: Figures) -> dict[str, str]:
+    tables = {
+        "users": _users(figures),
+        "ranks": _ranks(figures),
+        "prompts": _prompts(figures),
+        "conversation": _conversation(figures),
+        "links": _links(figures, LINKS, LINK_STORES),
+        "object-links": _links(figures, OBJECT_LINKS, ["quarry"]),
+        "calls": _calls(figures),
+        "full": _full(figures),
+        "rates": _rates(figures),
+        "failures": _failures(figures),
+    }
+    return {name: markdown(rows) for name, rows in tables.items()}
+
+
+def markdown(rows: Iterable[list[str]]) -> str:
+    header, *body = rows
+    rule = ["---"] + ["---:"] * (len(header) - 1)
+    return "\n".join(f"| {' | '.join(cells)} |" for cells in [header, rule, *body])
+
+
+def number(value: float | None, scale: float = 1) -> str:
+    """Keeps two or three significant digits, and all those before the point."""
+    if value is None:
+        return MISSING
+    value *= scale
+    decimals = sum(0 < value < limit for limit in (100, 10, 0.1, 0.01))
+    return f"{value:,.{decimals}f}"
+
+
+def percent(share: float | None) -> str:
+    return MISSING if share is None else f"{100 * share:.1f}".removesuffix(".0") + "%"
+
+
+def share_of_limit(figures: Figures, case: str, name: str) -> str:
+    """A rate in the scale model, with its failures, and with a dagger if the CPU may have limited it."""
+    dagger = "†" if figures.get(f"{case}/cpu_idle", 1) < CPU_IDLE_MIN else ""
+    failed = figures.get(f"{case}/failed")
+    return number(figures.get(f"{case}/{name}")) + dagger + (f" ({percent(failed)} failed)" if failed else "")
+
+
+def call_us(figures: Figures, store: str, verb: str, kib: int, batch: int) -> float | None:
+    """The time of a call from Python. A get counts with the faster of the store's two forms."""
+    # `compare.py` names Quarry's clients by their language.
+    client = "python" if store == "quarry" else store
+    cases = (f"calls/{client}/{form}/{kib}KiB/batch{batch}" for form in (verb, f"{verb}_into"))
+    return min((figures[case] for case in cases if case in figures), default=None)
+
+
+def _users(figures: Figures) -> Rows:
+    yield ["workload", "users", "cached tokens", "median s to the first token", "longest step, in CPU s"]
+    for workload, users in [*product(["conversations"], USERS), *product(["document"], DOCUMENT_USERS)]:
+        cells = []
+        for name in ("cached", "median_wait", "longest_step"):
+            values = [figures.get(f"serving/{tier}/{workload}/{users}/{name}") for tier in TIERS]
+            cells.append(" / ".join(percent(it) if name == "cached" else number(it) for it in values))
+        yield [workload, str(users), *cells]
+
+
+def _ranks(figures: Figures) -> Rows:
+    yield ["workload", "bottleneck", "ranks", "share of its rate", "bytes sent per byte", "slowest rank, s"]
+    for workload, bottleneck in [("save", "links"), ("save", "disks"), ("load", "links")]:
+        for ranks in RANKS[workload]:
+            case = sweep_case(workload, bottleneck, ranks)
+            others = (number(figures.get(f"{case}/{name}")) for name in ("wire", "slowest_s"))
+            yield [workload, bottleneck, str(ranks), share_of_limit(figures, case, "useful"), *others]
+
+
+def sweep_case(workload: str, bottleneck: str, ranks: int) -> str:
+    return f"sweep/{workload}/{bottleneck}/load1000/callers{ranks}"
+
+
+def _prompts(figures: Figures) -> Rows:
+    yield ["ms per prompt", *(NAMES[it] for it in CACHES)]
+    for step, shape in product(STEPS, SHAPES):
+        times = (number(figures.get(f"prefix/{store}/{step}/{shape}"), 1e-3) for store in CACHES)
+        yield [f"{STEPS[step]}: {SHAPES[shape]}", *times]
+
+
+def _conversation(figures: Figures) -> Rows:
+    labels = {
+        "lookup": "µs for the lookup",
+        "hit": "µs for lookup and load",
+        "rate": "lookups per second, from eight engines",
+        "cpu": "µs of the index's CPU for each of those",
+        "loaded_cpu": "the same if they also load each hit",
+    }
+    yield ["a prefix of ten turns", "Quarry", "with eight shards", "Mooncake"]
+    for name, label in labels.items():
+        yield [label, *(number(figures.get(f"conversation/{it}/{name}")) for it in ("quarry1", "quarry8", "mooncake"))]
+
+
+def _links(figures: Figures, labels: dict[str, str], stores: Sequence[str]) -> Rows:
+    yield ["share of the links' rate", *(NAMES[it] for it in stores), "Quarry's bytes sent per byte"]
+    for phase, label in labels.items():
+        shares = (share_of_limit(figures, f"links/{store}/{phase}", "of_ideal") for store in stores)
+        yield [label, *shares, number(figures.get(f"links/quarry/{phase}/client_wire"))]
+
+
+def _calls(figures: Figures) -> Rows:
+    yield ["ms per call", *(NAMES[it] for it in CACHES)]
+    for verb, batch, kib in product(("put", "get"), (1, 100), SIZES):
+        times = (number(call_us(figures, store, verb, kib, batch), 1e-3) for store in CACHES)
+        yield [f"{verb} {batch} × {SIZES[kib]}", *times]
+
+
+def _full(figures: Figures) -> Rows:
+    yield ["store", "empty, GiB/s", "full, GiB/s", "slowest call, ms", "hit rate", "memory with values", "refused puts"]
+    for store in CACHES:
+        numbers = (number(figures.get(f"full/{store}/{it}")) for it in ("empty_gib_s", "full_gib_s", "slowest_ms"))
+        shares = (percent(figures.get(f"full/{store}/{it}_share")) for it in ("hit", "held", "refused"))
+        yield [NAMES[store], *numbers, *shares]
+
+
+def _rates(figures: Figures) -> Rows:
+    yield ["GiB/s", "Quarry", "reference", "the reference is"]
+    for case, (label, reference) in RATES.items():
+        yield [label, number(figures.get(case)), number(figures.get(f"{case}/reference_value")), reference]
+
+
+def _failures(figures: Figures) -> Rows:
+    labels = {
+        "outage/leader-kill/p50_us": "from SIGKILL of a shard's leader to the next put, median",
+        "outage/leader-kill/p99_us": "the same, p99",
+        "frozen/64KiB/batch100/p99.9/p50_us": "a get of 100 × 64 KiB while one of two holders freezes, median",
+        "frozen/64KiB/batch100/p99.9/p99_us": "the same, p99",
+        "durable/restart/present": "after SIGKILL of all nodes, until 2 GiB of durable values are available",
+        "durable/restart/verified": "until all of them are read and verified",
+    }
+    yield ["event", "ms"]
+    for case, label in labels.items():
+        yield [label, number(figures.get(case), 1e-3)]

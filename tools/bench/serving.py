@@ -1,0 +1,157 @@
+"""Many users on vLLM's own scheduler, with Quarry, with vLLM's file tier and without a store. Run `serving.sh`.
+
+conversations  Each turn goes to the other one of two servers, and adds 500 tokens.
+document       One server has read a document of twice --tokens. All users ask the other one about it.
+
+"cached" is the share of the tokens that either server has computed before, in whole blocks. A wait ends with the first
+token, and counts only for requests that could hit. The longest step is the scheduler's CPU time, of all requests.
+"""
+
+import argparse
+import json
+import logging
+import os
+import random
+import shlex
+import subprocess
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager
+from itertools import product
+from pathlib import Path
+from statistics import median
+from tempfile import TemporaryDirectory
+from typing import NamedTuple
+
+import quarry_store
+from harness.command_line import output_file, write_figures
+from servers.vllm_model import BLOCK_BYTES, PROMPT_TOKENS_MAX, Log, Server
+from support import code_blocks
+from vllm_rig import BLOCK_TOKENS, write_model
+
+TURNS = 3
+MESSAGE_TOKENS = 500
+QUESTION_TOKENS = 20
+CONVERSATIONS_MIN = 4
+VOCABULARY = list(range(1000, 30000))
+STORES = ["quarry", "files", "none"]
+RECIPE = json.loads(shlex.split(code_blocks("docs/use/engines/vllm.md", "sh")[0])[-1])["kv_connector_extra_config"]
+
+
+class Turn(NamedTuple):
+    prompts: list[list[int]]
+    known_tokens: int
+    """How many tokens of each prompt an earlier turn has computed."""
+
+
+class Result(NamedTuple):
+    cached: float
+    median_wait: float
+    longest_wait: float
+    longest_step: float
+
+
+def conversations(draw: random.Random, users: int, tokens: int) -> Iterator[Turn]:
+    prompts = [draw.choices(VOCABULARY, k=tokens) for _ in range(max(users, CONVERSATIONS_MIN))]
+    yield Turn(prompts, 0)
+    for _ in range(TURNS - 1):
+        known_tokens = len(prompts[0])
+        prompts = [it + draw.choices(VOCABULARY, k=MESSAGE_TOKENS) for it in prompts]
+        yield Turn(prompts, known_tokens)
+
+
+def document(draw: random.Random, users: int, tokens: int) -> Iterator[Turn]:
+    text = draw.choices(VOCABULARY, k=2 * tokens)
+    yield Turn([text], 0)
+    yield Turn([text + draw.choices(VOCABULARY, k=QUESTION_TOKENS) for _ in range(users)], len(text))
+
+
+WORKLOADS: dict[str, Callable[[random.Random, int, int], Iterator[Turn]]] = {
+    "conversations": conversations,
+    "document": document,
+}
+
+
+def measure(servers: list[Server], workload: str, users: int, tokens: int, link_mbit: int | None = None) -> Result:
+    draw = random.Random(0)
+    first, *later = WORKLOADS[workload](draw, users, tokens)
+    cold, warm = Log(), Log()
+    # A server in use has computed a prompt before, from which Quarry's tier knows its speed.
+    for server in servers:
+        server.serve([draw.choices(VOCABULARY, k=tokens)], 1, cold)
+    servers[0].serve(first.prompts, users, cold)
+
+    with limited_link(link_mbit):
+        for number, turn in enumerate(later, 1):
+            servers[number % 2].serve(turn.prompts, users, warm)
+
+    possible = sum(len(it.prompts) * (it.known_tokens - it.known_tokens % BLOCK_TOKENS) for it in later)
+    longest_step = max(cold.longest_step, warm.longest_step)
+    return Result(warm.cached_tokens / possible, median(warm.waits), max(warm.waits), longest_step)
+
+
+@contextmanager
+def limited_link(mbit: int | None) -> Iterator[None]:
+    if mbit is None:
+        yield
+        return
+    subprocess.run(f"tc qdisc add dev lo root tbf rate {mbit}mbit burst 128kb latency 50ms".split(), check=True)
+    try:
+        yield
+    finally:
+        subprocess.run(["tc", "qdisc", "delete", "dev", "lo", "root"], check=True)
+
+
+def start_store(cleanup: ExitStack, store: str, tokens: int) -> dict[str, object] | None:
+    """Returns the JSON of an empty tier with room for `tokens`."""
+    if store == "none":
+        return None
+    if store == "files":
+        return {"type": "fs", "root_dir": cleanup.enter_context(TemporaryDirectory())}
+    gib = 1 + (tokens // BLOCK_TOKENS * BLOCK_BYTES >> 30)
+    cluster = cleanup.enter_context(quarry_store.up(memory=f"{gib}GiB"))
+    with cluster.connect() as client:
+        client.create_namespace("kv", copies=1)
+    return {**RECIPE["secondary_tiers"][0], "cluster": str(cluster.file), "salt": "no weights"}
+
+
+def parse_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--workloads", nargs="+", choices=WORKLOADS, default=list(WORKLOADS))
+    parser.add_argument("--stores", nargs="+", choices=STORES, default=STORES)
+    parser.add_argument("--users", nargs="+", type=int, default=[1, 8, 32, 128])
+    parser.add_argument("--tokens", type=int, default=16000, help="the length of a conversation's first prompt")
+    parser.add_argument("--blocks-per-chunk", type=int, default=RECIPE.get("blocks_per_chunk", 1))
+    parser.add_argument("--link-mbit", type=int, help="slows the cluster after the first turn; the GPU equals 61")
+    parser.add_argument("--out", type=output_file, help="a JSON file to write too")
+    args = parser.parse_args()
+
+    if min(*args.users, args.blocks_per_chunk) < 1:
+        parser.error("--users and --blocks-per-chunk must be at least 1")
+    if not BLOCK_TOKENS <= args.tokens <= (tokens_max := (PROMPT_TOKENS_MAX - QUESTION_TOKENS) // 2):
+        parser.error(f"--tokens must be from {BLOCK_TOKENS} to {tokens_max}")
+    if args.link_mbit is not None and os.environ.get("QUARRY_OWN_NETWORK") is None:
+        parser.error("--link-mbit limits the loopback device, so run it through serving.sh")
+    return args
+
+
+def main() -> None:
+    args = parse_arguments()
+    logging.getLogger("vllm").setLevel(logging.ERROR)
+    print("workload       users  store   cached  median wait  longest wait  longest step", flush=True)
+    figures: dict[str, float] = {}
+    for workload, users, store in product(args.workloads, args.users, args.stores):
+        with ExitStack() as cleanup:
+            model = write_model(Path(cleanup.enter_context(TemporaryDirectory())))
+            tier = start_store(cleanup, store, users * (args.tokens + TURNS * MESSAGE_TOKENS))
+            servers = [cleanup.enter_context(closing(Server(model, tier, args.blocks_per_chunk))) for _ in range(2)]
+            result = measure(servers, workload, users, args.tokens, args.link_mbit)
+        times = f"{result.median_wait:11.2f} s{result.longest_wait:12.2f} s{result.longest_step:12.2f} s"
+        print(f"{workload:<14}{users:6}  {store:<7}{result.cached:7.3f}{times}", flush=True)
+        figures |= {f"serving/{store}/{workload}/{users}/{name}": value for name, value in result._asdict().items()}
+
+    if args.out:
+        write_figures(args.out, figures)
+
+
+if __name__ == "__main__":
+    main()
