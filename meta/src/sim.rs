@@ -5,7 +5,7 @@
 
 pub use crate::objects::{
     error::OriginError,
-    io::{AttemptIo, ChangeResult},
+    io::{AttemptIo, ChangeResult, OriginIo, ShardIo, SingleUploadIo, StagedUploadIo},
     run_attempt,
 };
 

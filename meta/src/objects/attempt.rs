@@ -69,6 +69,15 @@ enum Phase {
     Deleted(OriginError),
 }
 
+/// What becomes of the parts that are staged under the record's upload ID.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum EarlierParts {
+    /// Their upload continues, if the origin still knows it.
+    Reuse,
+    Discard,
+}
+
+/// An answered HEAD, and the data node that has sent it.
 struct Head {
     /// The record as it was before the HEAD.
     record: Arc<ObjectRecord>,
@@ -114,14 +123,14 @@ impl<I: AttemptIo> Attempt<'_, I> {
                 (NextStep::Propose(command), _) => return self.conclude(command).await,
                 (NextStep::Upload, Phase::Started) => match self.single_layout(&head.record) {
                     Some(layout) => self.put_after(&head, layout).await?,
-                    None => self.stage(&head, true).await?,
+                    None => self.stage(&head, EarlierParts::Reuse).await?,
                 },
-                (NextStep::Upload, Phase::NeedsParts) => self.stage(&head, false).await?,
+                (NextStep::Upload, Phase::NeedsParts) => self.stage(&head, EarlierParts::Discard).await?,
                 (_, Phase::Uploaded) => unreachable!("the loop has ended"),
                 (NextStep::Upload, Phase::Staged { target, receipts }) => self.commit(&head, *target, receipts).await?,
                 (NextStep::Upload, Phase::Tried(failure)) if may_restart && lacks_parts(&failure) => {
                     may_restart = false;
-                    self.stage(&head, false).await?
+                    self.stage(&head, EarlierParts::Discard).await?
                 }
                 (NextStep::Upload, Phase::Tried(failure)) | (_, Phase::Deleted(failure)) => return Err(failure.into()),
                 (NextStep::Delete(request), _) => self.delete(head, request).await?,
@@ -153,19 +162,26 @@ impl<I: AttemptIo> Attempt<'_, I> {
         Ok(Head { record, node, seen: Seen { sent_at, origin_ms: reply.origin_ms, object } })
     }
 
-    /// Stages all parts, under the record's upload ID if `resume` is set and the origin still knows it.
-    async fn stage(&self, head: &Head, resume: bool) -> Result<Phase, Stop> {
+    /// Begins or resumes an upload, and stages the parts that it lacks.
+    async fn stage(&self, head: &Head, earlier: EarlierParts) -> Result<Phase, Stop> {
         let record = &head.record;
         let layout = record.manifest.as_ref().ok_or(Stop::Outdated)?.layout();
         let mut target = target(record);
-        let resumed = match resume && !target.upload_id.is_empty() {
-            true => self.io.begin(head.node, target.clone()).await.map(|reply| Some(reply.staged)),
-            false => Ok(None),
+
+        let resumed = if earlier == EarlierParts::Reuse && !target.upload_id.is_empty() {
+            match self.io.begin(head.node, target.clone()).await {
+                Ok(reply) => Some(reply.staged),
+                Err(failure) if lacks_parts(&failure) => None,
+                Err(failure) => return Err(failure.into()),
+            }
+        } else {
+            None
         };
-        let resumed = resumed.or_else(|failure| if lacks_parts(&failure) { Ok(None) } else { Err(failure) })?;
         let is_new = resumed.is_none();
         let staged = resumed.into_iter().flatten().filter(|part| part.number < layout.parts());
         let receipts: Receipts = staged.filter_map(|part| Some((part.number, receipt(part).ok()?))).collect();
+
+        // The pages are checked first, so that an upload which cannot finish is not begun in the origin.
         self.io.check_pages(layout, &receipts).await?;
         if is_new {
             // The shard keeps one upload ID, so no later delete could abort the replaced one.
@@ -175,9 +191,12 @@ impl<I: AttemptIo> Attempt<'_, I> {
             }
             target.upload_id = self.io.begin(head.node, target.clone()).await?.upload_id;
         }
+
+        // The shard learns the upload ID before any part is staged, so that a later leader can resume or abort it.
         if is_new || record.state() != Some(UploadState::Uploading) {
             self.record_begin(&target, is_new).await?;
         }
+
         match self.io.stage(layout, &target, receipts).await {
             Ok(Some(receipts)) => Ok(Phase::Staged { target: Box::new(target), receipts }),
             Ok(None) => Err(Stop::Outdated),
@@ -253,6 +272,7 @@ impl<I: AttemptIo> Attempt<'_, I> {
         let cause = failure.cause;
         let detail = Detail::new(&failure.why);
         tracing::debug!(shard = self.shard.0, version = %self.id.version, why = failure.why, "attempt failed");
+
         let object = self.id.clone();
         let after = cause.delay(record.failures.saturating_add(start.retries));
         let has_old_detail = record.detail != detail && start.retries >= RETRIES_PER_DETAIL;
@@ -265,6 +285,7 @@ impl<I: AttemptIo> Attempt<'_, I> {
             metrics::objects::attempted(self.shard, "retried", 1);
             (Some(UploadState::Pending), ObjectCommand::EndUpload { object, end: UploadEnd::Pending { after, detail } })
         };
+
         if start.may_hold && record.failures > 0 && record.state() == state && !has_old_detail {
             return Ok(Outcome::Failed { failure, hold: Some(after) });
         }

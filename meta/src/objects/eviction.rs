@@ -49,29 +49,52 @@ const VICTIMS_MAX: usize = 16_384;
 
 /// Keeps room in all journals. Runs until dropped.
 pub(crate) async fn run_journal_evictor(groups: Arc<Groups>, journals: Arc<Journals>) {
-    let mut forgetting_since: BTreeMap<NodeId, Instant> = BTreeMap::new();
+    let mut waits = ForgetWaits::default();
     loop {
         if !groups.directory.read(Directory::is_objects_enabled) {
             sleep(IDLE_POLL).await;
             continue;
         }
+
         let is_woken = timeout(POLL, journals.pressure.wake.notified()).await.is_ok();
         let now = Instant::now();
         let mut nodes = journals.shortfalls().nodes();
         let forgetting = journals.with_orders(&nodes);
-        forgetting_since.retain(|node, since| forgetting.contains(node) && now < *since + 2 * FORGET_TIMEOUT);
-        nodes.retain(|node| {
-            !forgetting.contains(node) || now >= *forgetting_since.entry(*node).or_insert(now) + FORGET_TIMEOUT
-        });
+        waits.retain_ready(now, &mut nodes, &forgetting);
         if nodes.is_empty() {
             if is_woken {
                 sleep(PAUSE_MIN).await;
             }
             continue;
         }
+
         let scan_time = make_room(&groups, &journals, &nodes).await;
-        forgetting_since.retain(|node, _| !nodes.contains(node));
+        waits.end(&nodes);
         sleep(PAUSE_MIN.max(scan_time * PAUSE_FACTOR)).await;
+    }
+}
+
+/// Since when the evictor has waited for each node to forget pages. Until a node has done so, its journal still looks
+/// full, and another round would evict too much.
+#[derive(Default)]
+struct ForgetWaits(BTreeMap<NodeId, Instant>);
+
+impl ForgetWaits {
+    /// Keeps the `nodes` that are not `forgetting`, or for which the evictor has waited long enough.
+    fn retain_ready(&mut self, now: Instant, nodes: &mut BTreeSet<NodeId>, forgetting: &BTreeSet<NodeId>) {
+        self.0.retain(|node, since| forgetting.contains(node) && now < *since + 2 * FORGET_TIMEOUT);
+        nodes.retain(|node| {
+            if !forgetting.contains(node) {
+                return true;
+            }
+            let since = *self.0.entry(*node).or_insert(now);
+            now >= since + FORGET_TIMEOUT
+        });
+    }
+
+    /// A round has given `nodes` more pages to forget, so their next wait begins anew.
+    fn end(&mut self, nodes: &BTreeSet<NodeId>) {
+        self.0.retain(|node, _| !nodes.contains(node));
     }
 }
 
@@ -85,6 +108,7 @@ async fn make_room(groups: &Groups, journals: &Journals, nodes: &BTreeSet<NodeId
     let Shortfalls { mut shared, mut own } = journals.shortfalls();
     shared.retain(|node, _| answered.contains(node));
     own.retain(|node, _| answered.contains(node));
+
     let leads: Vec<bool> = groups.shards.iter().map(|shard| shard.hosted.leads().is_ok()).collect();
     let unverified: BTreeSet<_> = groups.shards.iter().flat_map(|it| it.objects.unverified.lock().clone()).collect();
     let began = Instant::now();
@@ -102,9 +126,12 @@ async fn make_room(groups: &Groups, journals: &Journals, nodes: &BTreeSet<NodeId
     // The task is cancelled only when the runtime shuts down.
     let (victims, exhausted) = spawn_blocking(scan).await.unwrap_or_default();
     let scan_time = began.elapsed();
+
+    // A scan that has stopped at its limit does not prove that a node has no victims.
     if victims.len() < VICTIMS_MAX {
         journals.pressure.record_exhausted(exhausted, uploads, Instant::now());
     }
+
     let mut by_shard: BTreeMap<usize, Vec<ObjectId>> = BTreeMap::new();
     for (index, id) in victims {
         by_shard.entry(index).or_default().push(id);
@@ -270,5 +297,24 @@ mod tests {
         let mut wanted = bytes([(1, 10), (2, 15), (4, 5)]);
         assert_eq!(select(objects.into_iter(), &mut wanted), ["on both", "on the fuller one"]);
         assert_eq!(wanted, bytes([(4, 5)]));
+    }
+
+    #[test]
+    fn a_node_that_forgets_pages_gets_one_round_per_timeout() {
+        let (start, mut waits) = (Instant::now(), ForgetWaits::default());
+        let node = BTreeSet::from([NodeId(1)]);
+        for (elapsed, is_forgetting, gets_round) in [
+            (Duration::ZERO, true, false),
+            (FORGET_TIMEOUT - POLL, true, false),
+            (FORGET_TIMEOUT, true, true),
+            (FORGET_TIMEOUT + POLL, true, false),
+            (FORGET_TIMEOUT + 2 * POLL, false, true),
+        ] {
+            let forgetting = if is_forgetting { node.clone() } else { BTreeSet::new() };
+            let mut ready = node.clone();
+            waits.retain_ready(start + elapsed, &mut ready, &forgetting);
+            assert_eq!(ready == node, gets_round, "after {elapsed:?}");
+            waits.end(&ready);
+        }
     }
 }

@@ -63,6 +63,7 @@ impl Markers {
     pub(super) async fn run<I: AttemptIo>(&self, attempt: &Attempt<'_, I>, start: &Start, is_awaited: bool) -> Outcome {
         let dropped = Outcome::Dropped { hold: RETRY.delay(start.retries) };
         let Some(record) = attempt.io.record().filter(|record| record.wants_upload()) else { return dropped };
+
         let began = Instant::now();
         // Later rounds leave a failed object alone, so that it fails the marker.
         let restart = start.retries == 0 && record.state() == Some(UploadState::Pending);
@@ -72,6 +73,7 @@ impl Markers {
         if let Some(page) = shard.hosted.read(|state| state.lost_page(&record.id)) {
             status = status.and(NamedStatus::Unrecoverable(Detail::new(format!("page {page} is lost"))));
         }
+
         let is_unrecoverable = matches!(status, NamedStatus::Unrecoverable(_)) && shard.supports(Feature::Keeps);
         let (end, outcome) = match status {
             NamedStatus::Uploaded => {
@@ -97,9 +99,7 @@ impl Markers {
             }
             NamedStatus::Waiting(detail) => {
                 let Some(now) = attempt.io.log_now() else { return dropped };
-                // A long list makes a round slow. The pause then grows with it, which limits the load on the shards.
-                let pause = (now.since(record.since) / 4).clamp(PAUSE_MIN, PAUSE_MAX);
-                let waiting = Outcome::Waiting { hold: pause.max((began.elapsed() * 4).min(PROPOSAL_TIMEOUT)) };
+                let waiting = Outcome::Waiting { hold: pause(now.since(record.since), began.elapsed()) };
                 let is_old = record.due_at.is_some_and(|at| now.since(at) >= DETAIL_INTERVAL);
                 if record.state() == Some(UploadState::Pending) && (record.detail == detail || !is_old) {
                     return waiting;
@@ -107,6 +107,7 @@ impl Markers {
                 (UploadEnd::Pending { after: Duration::ZERO, detail }, waiting)
             }
         };
+
         match attempt.io.propose(ObjectCommand::EndUpload { object: record.id.clone(), end }).await {
             Some(Ok(_)) => outcome,
             Some(Err(_)) | None => dropped,
@@ -174,6 +175,14 @@ impl Markers {
     }
 }
 
+/// The pause before the next round of a marker that has `waited` so long, and whose last round took `round`.
+fn pause(waited: Duration, round: Duration) -> Duration {
+    let for_wait = (waited / 4).clamp(PAUSE_MIN, PAUSE_MAX);
+    // A long list makes a round slow. The pause then grows with it, which limits the load on the shards.
+    let for_load = (round * 4).min(PROPOSAL_TIMEOUT);
+    for_wait.max(for_load)
+}
+
 /// Starts the uploads of named objects in a shard that this node leads, and reports on them.
 pub(crate) async fn persist_named(
     shard: &HostedShard,
@@ -208,4 +217,23 @@ pub(crate) async fn persist_named(
         }
     };
     Ok(v1::PersistNamedReply { outcome: Some(outcome), hopeless })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_pause_grows_with_the_wait_and_with_the_round_within_bounds() {
+        let ms = Duration::from_millis;
+        for (waited, round, expected) in [
+            (ms(0), ms(1), PAUSE_MIN),
+            (ms(1_000), ms(1), ms(250)),
+            (ms(60_000), ms(1), PAUSE_MAX),
+            (ms(1_000), ms(100), ms(400)),
+            (ms(1_000), PROPOSAL_TIMEOUT, PROPOSAL_TIMEOUT),
+        ] {
+            assert_eq!(pause(waited, round), expected, "{waited:?}, {round:?}");
+        }
+    }
 }

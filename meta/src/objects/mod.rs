@@ -11,7 +11,7 @@
 //! | `markers` | waiting for the objects that a marker names |
 //! | `keeps` | suspending their holds meanwhile |
 //! | `leaders` | calls to the leaders of their shards |
-//! | `io` | the effects of those steps |
+//! | `io`, `leader_io` | the effects of an attempt, and how a leader performs them |
 //! | `staging` | distributing its parts over the holders |
 //! | `origins` | calls to the data nodes |
 //! | `contacts` | which nodes may upload a small object without a HEAD |
@@ -35,6 +35,7 @@ mod identity;
 #[cfg_attr(not(feature = "sim"), expect(unreachable_pub, reason = "only `sim` exports it"))]
 pub(crate) mod io;
 mod keeps;
+mod leader_io;
 mod leaders;
 mod markers;
 mod origins;
@@ -49,7 +50,7 @@ pub(crate) use eviction::{evict_for_quota, run_journal_evictor};
 pub(crate) use keeps::{KeepTerms, Keeps, check_keeper, keep_named};
 pub(crate) use leaders::Leaders;
 pub(crate) use markers::{Markers, Urge, persist_named};
-pub(crate) use origins::Origins;
+pub(crate) use origins::{Access, Origins};
 pub(crate) use stalls::stalled_keys;
 #[cfg(feature = "sim")]
 pub use uploader::run_attempt;

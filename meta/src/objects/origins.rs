@@ -49,6 +49,14 @@ const HEDGE_MAX: Duration = Duration::from_secs(2);
 /// The most parts of one namespace that this node sends to one data node at once, even if `upload_parts` is higher.
 const PARTS_PER_NODE_MAX: u32 = 32;
 
+/// The access to the origin that a HEAD verifies.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Access {
+    Read,
+    /// The HEAD also fails if the origin would not take an upload, so that a put fails before it stores any page.
+    Write,
+}
+
 /// The data nodes as gateways to the origins.
 pub(crate) struct Origins {
     pub(super) groups: Arc<Groups>,
@@ -138,13 +146,15 @@ impl Origins {
     pub(crate) async fn head(
         &self,
         id: &ObjectId,
-        writable: bool,
+        access: Access,
         deadline: Instant,
     ) -> Result<(NodeId, v1::LookReply), OriginError> {
         self.identify(id.namespace, deadline).await?;
+        let writable = access == Access::Write;
         if writable {
             self.require_create_once(id.namespace, deadline).await?;
         }
+
         let message = &v1::LookRequest { namespace: id.namespace.0, key: id.key.to_string().into(), writable };
         let head = |node| async move {
             let call = self.holders.call(node, rpc::look(message), deadline);

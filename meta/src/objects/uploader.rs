@@ -8,7 +8,7 @@ use super::{
     attempt::Attempt,
     error::OriginError,
     eviction::LostPages,
-    io::LeaderIo,
+    leader_io::LeaderIo,
     markers::Markers,
     origins::Origins,
     queue::{Outcome, Queue, Start},

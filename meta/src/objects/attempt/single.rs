@@ -62,9 +62,11 @@ impl<I: AttemptIo> Attempt<'_, I> {
         // Both usually share an entry. The shard refuses the lease unless the upload has begun.
         let (_, leased) = join(self.propose(begin), self.propose(take)).await;
         let ObjectOutcome::Leased(lease) = leased? else { return Err(Stop::Outdated) };
+
         let commit = v1::CommitUploadRequest { target: Some(target), not_after_ms, ..Default::default() };
         let result = self.io.put(node, layout, commit).await;
         drop(permit);
+
         let give_back = ObjectCommand::ReturnLease { object: object(), lease };
         if let Some(etag) = result.etag {
             let end = ObjectCommand::EndUpload { object: object(), end: UploadEnd::Uploaded { etag } };
@@ -73,6 +75,8 @@ impl<I: AttemptIo> Attempt<'_, I> {
             metrics::objects::attempted(self.shard, "uploaded", 1);
             return Ok(Phase::Uploaded);
         }
+
+        // An unanswered request may still land, so it keeps its lease.
         if result.is_answered {
             self.propose(give_back).await?;
         }

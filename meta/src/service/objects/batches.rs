@@ -4,7 +4,7 @@
 //! An open checks whether the origin already has the key. For many keys, one listing replaces their HEADs. An item
 //! without a reply has to be repeated in a call of its own.
 
-use super::ObjectsService;
+use super::{ObjectsService, key_check::Listing};
 use crate::{calls::refusals, datanodes::holders::reply_deadline};
 use futures::future::join_all;
 use quarry_proto::{
@@ -24,7 +24,7 @@ use tokio::time::Instant;
 const LISTED_KEYS_MIN: usize = 8;
 
 impl ObjectsService {
-    pub(crate) async fn open_batch(
+    pub(super) async fn open_objects(
         &self,
         request: v1::OpenObjectsRequest,
         caller: Caller,
@@ -34,10 +34,12 @@ impl ObjectsService {
         // A slow item must not cost the others their replies.
         let deadline = reply_deadline(deadline);
         let absent = self.find_absent(&request.items, &caller, deadline).await?;
+
         // The check has less time than in a call of its own, so only that call may fail for it, or go on unchecked.
         let open = |(index, item)| {
             let item = v1::OpenObjectRequest { needs_check: true, ..item };
-            Box::pin(self.open(item, caller.clone(), absent.contains(&index), deadline))
+            let listing = if absent.contains(&index) { Listing::Absent } else { Listing::Unknown };
+            Box::pin(self.open(item, caller.clone(), listing, deadline))
         };
         let is_checked = |reply: &v1::OpenObjectReply| !matches!(reply.outcome, Some(Outcome::OriginFailure(_)));
         let opens: Vec<_> = request.items.into_iter().enumerate().map(open).collect();
@@ -46,7 +48,7 @@ impl ObjectsService {
         Ok(v1::OpenObjectsReply { items: items.collect() })
     }
 
-    pub(crate) async fn publish_batch(
+    pub(super) async fn publish_objects(
         &self,
         request: v1::PublishObjectsRequest,
         caller: Caller,
@@ -54,7 +56,7 @@ impl ObjectsService {
     ) -> Result<v1::PublishObjectsReply, Refusal> {
         check_count(request.items.len())?;
         let deadline = reply_deadline(deadline);
-        let publish = |item| Box::pin(self.publish(item, caller.clone(), deadline));
+        let publish = |item| Box::pin(self.publish_object(item, caller.clone(), deadline));
         let publishes: Vec<_> = request.items.into_iter().map(publish).collect();
         let replies = replies(join_all(publishes).await)?;
         Ok(v1::PublishObjectsReply { items: replies.map(|reply| publish_objects_reply::Item { reply }).collect() })
@@ -73,6 +75,8 @@ impl ObjectsService {
         };
         let namespace = NamespaceId(first.namespace);
         let (_, policy) = self.enter(first.shard, namespace, *seen, deadline).await?;
+
+        // A listing helps only with a key that the shard does not know, and whose object may be uploaded.
         let unknown_key = |(index, item): (usize, &v1::OpenObjectRequest)| {
             let (shard, id) = self.own_session(item.session.clone()?, caller, "OpenObject").ok()?;
             let uploads = objects::upload_mode(item.upload).ok()?.unwrap_or(policy.upload) != UploadMode::Never;
@@ -85,6 +89,7 @@ impl ObjectsService {
         if policy.origin.is_none() || keys.len() < LISTED_KEYS_MIN {
             return Ok(BTreeSet::new());
         }
+
         let until = Instant::now() + deadline.saturating_duration_since(Instant::now()) / 3;
         let absent = self.origins.find_absent(namespace, &keys, until).await.unwrap_or_default();
         Ok(indexes.into_iter().zip(absent).filter_map(|(index, is_absent)| is_absent.then_some(index)).collect())

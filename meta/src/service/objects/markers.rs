@@ -24,7 +24,7 @@ use quarry_wire::{
 use tokio::time::Instant;
 
 impl ObjectsService {
-    pub(crate) async fn name(
+    pub(super) async fn name_objects(
         &self,
         v1::NameObjectsRequest { session, offset, objects }: v1::NameObjectsRequest,
         caller: Caller,
@@ -39,6 +39,7 @@ impl ObjectsService {
             let what = "named objects".to_owned();
             return Err(Refusal::TooLarge(v1::TooLarge { what, limit: NAMED_BYTES_PER_CALL_MAX, found }));
         }
+
         let namespace = object.namespace;
         let command = ObjectCommand::Name { object: object.clone(), offset, names: names.clone() };
         let done = propose_for_session(shard, namespace, command, deadline).await?;
@@ -89,7 +90,7 @@ impl ObjectsService {
         Ok(())
     }
 
-    pub(crate) async fn named(
+    pub(super) async fn list_named(
         &self,
         v1::ListNamedRequest { marker, offset }: v1::ListNamedRequest,
         deadline: Instant,
@@ -108,7 +109,7 @@ impl ObjectsService {
         Ok(v1::ListNamedReply { version: Some(record.id.version.into()), objects, more: names.next().is_some() })
     }
 
-    pub(crate) async fn report_named(
+    pub(super) async fn persist_named(
         &self,
         request: v1::PersistNamedRequest,
         deadline: Instant,
@@ -121,7 +122,7 @@ impl ObjectsService {
         persist_named(shard, namespace, &names, urge, deadline).await
     }
 
-    pub(crate) async fn keep(
+    pub(super) async fn keep_named(
         &self,
         request: v1::KeepNamedRequest,
         deadline: Instant,
@@ -134,7 +135,7 @@ impl ObjectsService {
         keep_named(shard, &names, terms, deadline).await
     }
 
-    pub(crate) async fn report_keeper(
+    pub(super) async fn check_keeper(
         &self,
         request: v1::Keeper,
         deadline: Instant,
@@ -145,7 +146,7 @@ impl ObjectsService {
         check_keeper(self.groups.shard(shard)?, &keeper, deadline).await
     }
 
-    pub(crate) async fn open_puts(
+    pub(super) async fn count_puts(
         &self,
         request: v1::ListRequest,
         deadline: Instant,

@@ -3,8 +3,10 @@
 //! | module | responsibility |
 //! | --- | --- |
 //! | `server` | the entry point of each call |
-//! | `sessions`, `batches` | the calls of a put |
+//! | `namespaces` | the calls about namespaces |
+//! | `open`, `sessions`, `batches` | the calls of a put |
 //! | `multipart` | the calls of a multipart upload |
+//! | `key_check` | whether the origin lets a put use its key |
 //! | `overwrite` | the conditions of a put |
 //! | `room` | sharing the journals among puts |
 //! | `records` | the calls about published objects |
@@ -13,10 +15,13 @@
 //! | `keys`, `mark`, `refusal` | checks and conversions that the handlers share |
 
 mod batches;
+mod key_check;
 mod keys;
 mod mark;
 mod markers;
 mod multipart;
+mod namespaces;
+mod open;
 mod overwrite;
 mod records;
 mod refusal;

@@ -43,7 +43,7 @@ use std::{collections::BTreeMap, iter};
 use tokio::time::Instant;
 
 impl ObjectsService {
-    pub(crate) async fn open_attempt(
+    pub(super) async fn begin_part(
         &self,
         request: v1::BeginPartRequest,
         deadline: Instant,
@@ -53,6 +53,7 @@ impl ObjectsService {
             return Err(Refusal::malformed("pages", format_args!("1 to {pages_max}"), request.pages));
         }
         let (shard, id) = self.parse_upload(required("session", request.session)?, deadline).await?;
+
         let done = propose(shard, &id, MultipartStep::BeginPart(request.pages), deadline).await?;
         let first_page = match done.outcome {
             Ok(ObjectOutcome::PartBegun(first_page)) => Some(first_page),
@@ -64,7 +65,7 @@ impl ObjectsService {
         Ok(v1::BeginPartReply { first_page, copies: copies.map_or(0, Into::into) })
     }
 
-    pub(crate) async fn end_attempt(
+    pub(super) async fn end_part(
         &self,
         v1::EndPartRequest { session, first_page, part, comparison }: v1::EndPartRequest,
         deadline: Instant,
@@ -77,6 +78,8 @@ impl ObjectsService {
         };
         let part = part.map(|part| self.parse_part(first_page, &part)).transpose()?;
         let (shard, id) = self.parse_upload(required("session", session)?, deadline).await?;
+
+        // A request without a part gives its attempt up.
         let (number, step) = match part {
             None => (0, MultipartStep::DropPart(first_page)),
             Some((number, part, digests)) if supports(&shard.hosted, Feature::PartAttempts, deadline).await? => {
@@ -85,6 +88,7 @@ impl ObjectsService {
             Some((number, part, _)) => (number, MultipartStep::RecordPart(number, part)),
         };
         let done = propose(shard, &id, step, deadline).await?;
+
         let outcome = match done.outcome {
             Ok(ObjectOutcome::PartRecorded(part)) => end::Outcome::Recorded(part_info(number, part, 0)),
             Ok(ObjectOutcome::PartNamed(part, attempt)) => end::Outcome::Recorded(part_info(number, part, attempt)),
@@ -105,7 +109,7 @@ impl ObjectsService {
         Ok((part.number, recorded, objects::digests(&part.digests)?))
     }
 
-    pub(crate) async fn complete(
+    pub(super) async fn complete_multipart(
         &self,
         request: v1::CompleteMultipartRequest,
         deadline: Instant,
@@ -120,6 +124,7 @@ impl ObjectsService {
             None => Condition::Any,
         };
         let (shard, id) = self.parse_upload(required("session", request.session)?, deadline).await?;
+
         super::overwrite::yield_to_upload(&shard.hosted, &id, deadline).await;
         // An older shard has reported no attempt, so a completion that names one there matches no part.
         let step = if supports(&shard.hosted, Feature::PartAttempts, deadline).await? {
@@ -128,20 +133,14 @@ impl ObjectsService {
             MultipartStep::Complete(completion)
         };
         let done = propose(shard, &id, step, deadline).await?;
+
         let wrong_part = match done.outcome {
             Err(ObjectRefusal::WrongPart(number)) => number,
             // The shard says only that the parts differ, so the leader finds the first one that does.
             Err(ObjectRefusal::OtherParts) => {
                 let recorded = shard.hosted.read(|state| recorded_parts(state, &id)).unwrap_or_default();
-                let recorded: BTreeMap<_, _> = recorded.into_iter().map(|part| (part.number, part)).collect();
-                let differs = |named: &&NamedPart| {
-                    let part = recorded.get(&named.number);
-                    part.is_none_or(|it| {
-                        it.checksum != named.checksum || named.attempt.is_some_and(|own| own != it.attempt)
-                    })
-                };
                 let changed = || refusals::not_ready("a part has changed during the completion", refusals::RETRY);
-                parts.iter().find(differs).ok_or_else(changed)?.number
+                first_wrong_part(&parts, &recorded).ok_or_else(changed)?
             }
             Err(ObjectRefusal::TooLarge(found)) => {
                 let what = "object".to_owned();
@@ -152,7 +151,7 @@ impl ObjectsService {
         Ok(v1::PublishObjectReply { outcome: Some(Published::WrongPart(wrong_part)), applied_ms: done.at.0 })
     }
 
-    pub(crate) async fn abort_upload(
+    pub(super) async fn abort_multipart(
         &self,
         session: v1::ObjectSession,
         deadline: Instant,
@@ -166,7 +165,7 @@ impl ObjectsService {
         }
     }
 
-    pub(crate) async fn parts(
+    pub(super) async fn list_parts(
         &self,
         session: v1::ObjectSession,
         deadline: Instant,
@@ -184,7 +183,7 @@ impl ObjectsService {
         shard.hosted.read_linearized(deadline, read).await
     }
 
-    pub(crate) async fn uploads(
+    pub(super) async fn list_multiparts(
         &self,
         request: v1::ListMultipartsRequest,
         deadline: Instant,
@@ -210,7 +209,7 @@ impl ObjectsService {
         shard.hosted.read_linearized(deadline, read).await
     }
 
-    pub(crate) async fn part_table(
+    pub(super) async fn read_part_table(
         &self,
         session: v1::ObjectSession,
         deadline: Instant,
@@ -268,6 +267,16 @@ fn named_parts(request: &v1::CompleteMultipartRequest) -> Result<Vec<NamedPart>,
     Ok(parts.map(|((&number, &checksum), attempt)| NamedPart { number, checksum, attempt }).collect())
 }
 
+/// The number of the first part of a completion that the shard lacks, or has with another checksum or attempt.
+fn first_wrong_part(named: &[NamedPart], recorded: &[v1::PartInfo]) -> Option<u32> {
+    let recorded: BTreeMap<_, _> = recorded.iter().map(|part| (part.number, part)).collect();
+    let is_wrong = |named: &&NamedPart| match recorded.get(&named.number) {
+        Some(part) => part.checksum != named.checksum || named.attempt.is_some_and(|it| it != part.attempt),
+        None => true,
+    };
+    named.iter().find(is_wrong).map(|part| part.number)
+}
+
 /// `None` unless the upload is open. Only a shard that can check attempts names them: until then, gateways make ETags
 /// that older ones understand.
 fn recorded_parts(state: &Shard, id: &ObjectId) -> Option<Vec<v1::PartInfo>> {
@@ -287,4 +296,24 @@ const fn part_info(number: u32, part: RecordedPart, attempt: u32) -> v1::PartInf
 fn completed_info(part: &CompletedPart) -> v1::PartInfo {
     let digests = objects::named_digests(&part.digests);
     v1::PartInfo { number: part.number, length: part.length, digests, ..Default::default() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_named_part_must_match_its_record_in_all_that_it_states() {
+        let recorded = [v1::PartInfo { number: 1, checksum: 0xab, attempt: 7, ..Default::default() }];
+        for (number, checksum, attempt, expected) in [
+            (1, 0xab, Some(7), None),
+            (1, 0xab, None, None),
+            (1, 0xab, Some(8), Some(1)),
+            (1, 0xcd, Some(7), Some(1)),
+            (2, 0xab, Some(7), Some(2)),
+        ] {
+            let named = [NamedPart { number, checksum, attempt }];
+            assert_eq!(first_wrong_part(&named, &recorded), expected, "{number}, {checksum}, {attempt:?}");
+        }
+    }
 }

@@ -1,17 +1,13 @@
 //! The checks of a put in a namespace with the option overwrite.
 //!
-//! The handlers in `sessions.rs` call them. A put's *terms* have its condition: the key may have `Any` object, must be
-//! `Absent`, or must have a `Version`. `Found` is a version that only the origin has. `in_origin` bounds the versions
-//! there that the shard does not know. An object without a version is another program's, and is never replaced.
+//! A put's *terms* have its condition: the key may have `Any` object, must be `Absent`, or must have a `Version`.
+//! `Found` is a version that only the origin has. `in_origin` bounds the versions there that the shard does not know.
+//! An object without a version is another program's, and is never replaced. `key_check.rs` applies these rules.
 
-use super::{
-    ObjectsService,
-    sessions::{KeyCheck, not_checked},
-};
-use crate::{datanodes::holders::reply_deadline, replica::hosted::Hosted, shard::HostedShard};
+use crate::replica::hosted::Hosted;
 use quarry_meta_state::{
     Feature, Shard,
-    shard::objects::{Condition, ObjectCommand, ObjectId, ObjectRecord, Overwrite},
+    shard::objects::{Condition, ObjectId, ObjectRecord, Overwrite},
 };
 use quarry_proto::{
     refusal::Refusal,
@@ -63,15 +59,18 @@ pub(super) fn after_head(
         let is_expected = matches!(condition, Some(Condition::Found(_)));
         return if is_expected { Err(Box::new(Opened::Mismatch(mismatch(None)))) } else { Ok(terms) };
     };
+
     let version = found.version.clone().and_then(|version| Version::try_from(version).ok());
     let is_known = |version| record.is_some_and(|it| it.id.version == version || it.inherits(version));
     match condition.zip(version) {
         Some((Condition::Any, version)) => Ok(terms.map(|it| Overwrite { in_origin: Some(version.clock), ..it })),
         Some((Condition::Found(expected), version)) if version == expected => Ok(terms),
+        // The origin lags behind the shard, which has already judged the condition by its record.
         Some((Condition::Absent | Condition::Version(_), version)) if is_known(version) => Ok(terms),
         Some((Condition::Version(_) | Condition::Found(_), version)) => {
             Err(Box::new(Opened::Mismatch(mismatch(Some(version)))))
         }
+        // `None`: the put creates its object once, or the origin has another program's.
         Some((Condition::Absent, _)) | None => Err(Box::new(Opened::InOrigin(found))),
     }
 }
@@ -114,33 +113,6 @@ pub(super) async fn yield_to_upload(replica: &Hosted<Shard>, object: &ObjectId, 
     let left = replica.log_now().map_or(Duration::ZERO, pause_left);
     if !left.is_zero() {
         replica.wait_for(now + left.min(deadline.saturating_duration_since(now) / 2), may_publish).await;
-    }
-}
-
-impl ObjectsService {
-    /// Repeats the HEAD for an open session that expects a version which only the origin has. The shard notices a
-    /// delete only from the open on. Returns the reply if the put must not go on.
-    pub(super) async fn confirm_found(
-        &self,
-        shard: &HostedShard,
-        object: &ObjectId,
-        deadline: Instant,
-    ) -> Result<Option<Opened>, Refusal> {
-        let terms = shard.hosted.read(|state: &Shard| state.session_overwrite(object));
-        if !terms.is_some_and(|it| matches!(it.condition, Condition::Found(_))) {
-            return Ok(None);
-        }
-        let refusal = match self.origins.head(object, false, reply_deadline(deadline)).await {
-            Ok((_, reply)) => after_head(terms, None, reply.object).err(),
-            // The client repeats the call, which finds the session open and gets here again.
-            Err(failure) => {
-                return Ok(if let KeyCheck::Reply(reply) = not_checked(failure)? { Some(*reply) } else { None });
-            }
-        };
-        if refusal.is_some() {
-            drop(shard.propose_object(ObjectCommand::Abort(object.clone()), deadline).await?);
-        }
-        Ok(refusal.map(|reply| *reply))
     }
 }
 

@@ -66,7 +66,7 @@ impl Keys<'_> {
 }
 
 impl ObjectsService {
-    pub(crate) async fn stat(
+    pub(super) async fn stat_objects(
         &self,
         request: v1::ObjectKeys,
         deadline: Instant,
@@ -79,7 +79,7 @@ impl ObjectsService {
         self.stat_keys(&keys, deadline).await
     }
 
-    pub(crate) async fn persist(
+    pub(super) async fn persist_objects(
         &self,
         request: v1::ObjectKeys,
         deadline: Instant,
@@ -87,6 +87,7 @@ impl ObjectsService {
         use UploadState::{Conflict, Expired, Failed, Manual, Pending};
         let rechecks = request.recheck;
         let keys = self.keys(request, deadline).await?;
+
         if rechecks {
             let record = |key| keys.shard.hosted.read(|state| state.object(keys.namespace, key).cloned());
             let records: Vec<_> = keys.keys.iter().filter_map(record).collect();
@@ -94,6 +95,8 @@ impl ObjectsService {
             let checks: Vec<_> = records.iter().map(|record| self.recheck(keys.shard, record, deadline)).collect();
             try_join_all(checks).await?;
         }
+
+        // A stopped upload needs a log entry to become due. A pending one is due already, and only needs an attempt.
         let read = |state: &Shard, _| {
             let in_states = |states: &[UploadState]| -> Vec<ObjectId> {
                 let records = keys.keys.iter().filter_map(|key| state.object(keys.namespace, key));
@@ -110,6 +113,7 @@ impl ObjectsService {
             let done = keys.shard.propose_object(ObjectCommand::Persist(stopped.clone()), deadline).await?;
             done.outcome.map_err(|refusal| refused(refusal, done.at))?;
         }
+
         let due = [stopped, pending].concat();
         keys.shard.objects.request(due.iter().cloned());
         // A marker's first round may wait in its queue, and the reply promises that no TTL ends the upload.
@@ -117,7 +121,7 @@ impl ObjectsService {
         self.stat_keys(&keys, deadline).await
     }
 
-    pub(crate) async fn delete(
+    pub(super) async fn delete_objects(
         &self,
         request: v1::DeleteObjectsRequest,
         caller: Caller,
@@ -129,6 +133,7 @@ impl ObjectsService {
         let Keys { shard, namespace, keys, .. } = self.keys(keys, deadline).await?;
         keys.iter().try_for_each(|key| keys::check_version(&shard.hosted, key))?;
         let found = request.found.map(|found| admit_found(&shard.hosted, found, &caller)).transpose()?;
+
         let id = |key: &ObjectKey, version| ObjectId { namespace, key: key.clone(), version };
         // `found` is the version of an object that only the origin has. `only` limits the delete to one version.
         let command = match (found, request.only, &keys[..]) {
@@ -144,6 +149,7 @@ impl ObjectsService {
             }
             _ => return Err(Refusal::malformed("keys", "one key with `found` or `only`", keys.len())),
         };
+
         let done = shard.propose_object(command, deadline).await?;
         let (versions, mismatch) = match done.outcome {
             Ok(ObjectOutcome::Deleted(versions)) => (versions, None),
@@ -151,6 +157,7 @@ impl ObjectsService {
             Err(ObjectRefusal::VersionMismatch(found)) => (Vec::new(), Some(overwrite::mismatch(found))),
             Err(refusal) => return Err(refused(refusal, done.at)),
         };
+
         let deleted = |(key, version): (ObjectKey, &Option<_>)| Some(ObjectId { namespace, key, version: (*version)? });
         let deleted: Vec<ObjectId> = keys.into_iter().zip(&versions).filter_map(deleted).collect();
         // The cause of an earlier refusal may be gone. The requested attempt shows whether it is.
@@ -158,11 +165,12 @@ impl ObjectsService {
             shard.objects.refused_deletes.set(id, None);
         }
         shard.objects.request(deleted);
+
         let items = versions.into_iter().map(|version| delete_objects_reply::Item { version: version.map(Into::into) });
         Ok(v1::DeleteObjectsReply { items: items.collect(), applied_ms: done.at.0, mismatch })
     }
 
-    pub(crate) async fn list(
+    pub(super) async fn list_objects(
         &self,
         request: v1::ListRequest,
         deadline: Instant,
@@ -180,9 +188,7 @@ impl ObjectsService {
                 && let Some(record) = found.next()
             {
                 let entry = info(&shard.objects, record, now);
-                bytes += LISTED_OVERHEAD + entry.key.len() + entry.content_type.len() + entry.detail.len();
-                bytes += entry.etag.len() + record.extras.metadata.bytes() + PAIR_OVERHEAD * entry.metadata.len();
-                bytes += entry.digests.iter().map(|(name, it)| name.len() + it.len() + PAIR_OVERHEAD).sum::<usize>();
+                bytes += listed_bytes(&entry, record);
                 entries.push(entry);
             }
             v1::ListObjectsReply { entries, more: found.next().is_some(), applied_ms: state.log_time().0 }
@@ -216,6 +222,14 @@ impl ObjectsService {
         let changes = messages::changes_since(&self.groups, seen);
         Ok(v1::StatObjectsReply { items, mark: Some(mark), changes, applied_ms })
     }
+}
+
+/// An upper bound of the bytes that the `entry` for `record` adds to a listing.
+fn listed_bytes(entry: &v1::ObjectInfo, record: &ObjectRecord) -> usize {
+    let texts = entry.key.len() + entry.content_type.len() + entry.detail.len() + entry.etag.len();
+    let metadata = record.extras.metadata.bytes() + PAIR_OVERHEAD * entry.metadata.len();
+    let digests: usize = entry.digests.iter().map(|(name, it)| name.len() + it.len() + PAIR_OVERHEAD).sum();
+    LISTED_OVERHEAD + texts + metadata + digests
 }
 
 /// Refuses the call unless the shard's state version has `feature`. `purpose` names the action in the refusal.

@@ -33,7 +33,7 @@ use tokio::time::Instant;
 const SESSION_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl ObjectsService {
-    pub(crate) async fn reserve(
+    pub(super) async fn reserve_room(
         &self,
         request: v1::ReserveRoomRequest,
         caller: Caller,
@@ -47,6 +47,8 @@ impl ObjectsService {
             return Err(Refusal::malformed("phase", "waiting, writing or stalled", "none"));
         }
         self.groups.directory.leads()?;
+
+        // This node leads the directory, but may only follow the session's shard.
         let until = deadline.min(Instant::now() + SESSION_TIMEOUT);
         shard.hosted.wait_for(until, |state| state.session_end(&id).is_some()).await;
         let read = |state: &Shard| {
@@ -57,6 +59,7 @@ impl ObjectsService {
         };
         let unknown = || refusals::not_ready("the session has ended, or has not reached this replica", refusals::RETRY);
         let (policy, awaits_upload, name) = shard.hosted.read(read).ok_or_else(unknown)?;
+
         let put = Put { shard: shard.id, copies: policy.copies, awaits_upload, length, stored_bytes, phase };
         let percent = if awaits_upload { Some(self.settings.unuploaded_percent) } else { None };
         let outlook = || self.journals.outlook(&shard.hosted, id.namespace, policy, percent);
@@ -89,14 +92,18 @@ impl ObjectsService {
         };
         let refresh = || self.journals.refresh(self.journals.serving(&shard.hosted), deadline);
         let fits = || check_fits(&outlook().budgets, namespace, put.length);
+
+        // Old or missing reports must not refuse a put as too large, so the journals are queried first.
         if put.phase == Phase::Waiting && (self.journals.lacks_reports(&shard.hosted) || fits().is_err()) {
             refresh().await;
             fits()?;
         }
+
         let known = self.reservations.lock().report(Instant::now(), id, put, is_open);
         if let Some(verdict) = known {
             return Ok(verdict);
         }
+
         let decide = |is_fresh| {
             let mut reservations = self.reservations.lock();
             reservations.decide(Instant::now(), id, &Outlook { is_fresh, ..outlook() })

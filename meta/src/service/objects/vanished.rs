@@ -3,7 +3,7 @@
 use super::ObjectsService;
 use crate::{
     datanodes::holders::reply_deadline,
-    objects::{OriginError, origin_rules},
+    objects::{Access, OriginError, origin_rules},
     shard::HostedShard,
 };
 use quarry_meta_state::{Feature, shard::objects::ObjectRecord};
@@ -29,11 +29,13 @@ impl ObjectsService {
             return Ok(None);
         }
         let Some(rules) = rules else { return Ok(None) };
+
         let sent_at = shard.hosted.log_now()?;
-        let reply = match self.origins.head(id, false, reply_deadline(deadline)).await {
+        let reply = match self.origins.head(id, Access::Read, reply_deadline(deadline)).await {
             Ok((_, reply)) => reply,
             Err(failure) => return Ok(Some(failure)),
         };
+
         if reply.object.is_none()
             && let Some(command) = record.judge_absent(sent_at, reply.origin_ms, &rules)
             && shard.propose_object(command, deadline).await?.outcome.is_ok()

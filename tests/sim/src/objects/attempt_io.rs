@@ -7,7 +7,7 @@ use super::{
     pause, propose,
 };
 use crate::{client::Client, scenario::Mutant, world::World};
-use quarry_meta::sim::{AttemptIo, ChangeResult, OriginError};
+use quarry_meta::sim::{ChangeResult, OriginError, OriginIo, ShardIo, SingleUploadIo, StagedUploadIo};
 use quarry_meta_state::{
     Shard,
     shard::objects::{ObjectCommand, ObjectId, ObjectRecord, ObjectResult, UploadEnd},
@@ -109,9 +109,7 @@ impl SimIo {
     }
 }
 
-impl AttemptIo for SimIo {
-    type Permit = ();
-
+impl ShardIo for SimIo {
     fn record(&self) -> Option<Arc<ObjectRecord>> {
         if !self.is_deposed.get() {
             self.last_read.replace(self.read(|state| Some((state.upload_record(&self.id)?.clone(), state.log_time()))));
@@ -145,7 +143,9 @@ impl AttemptIo for SimIo {
         self.stall().await;
         outcome
     }
+}
 
+impl OriginIo for SimIo {
     async fn head(&self) -> Result<(NodeId, v1::LookReply), OriginError> {
         let (origin_ms, blob) = match self.link.read(|origin| origin.head(&self.id.key)).await {
             Err(RequestError::Unmounted) if self.is(Mutant::UnverifiedFolder) => {
@@ -169,6 +169,15 @@ impl AttemptIo for SimIo {
         Ok(self.link.write(move |origin| origin.abort(&upload)).await?)
     }
 
+    async fn delete(&self, _: NodeId, message: v1::DeleteOriginRequest) -> ChangeResult {
+        let key = self.id.key.clone();
+        let v1::DeleteOriginRequest { etag, version_id, not_after_ms, .. } = message;
+        let result = self.link.write(move |origin| origin.delete(&key, &etag, &version_id, not_after_ms)).await;
+        result.map_or_else(Into::into, |()| reply(Outcome::Done, None))
+    }
+}
+
+impl StagedUploadIo for SimIo {
     async fn begin(&self, _: NodeId, target: v1::UploadTarget) -> Result<v1::BeginUploadReply, OriginError> {
         let upload = self.upload(&target);
         if upload.id.is_empty() {
@@ -213,6 +222,10 @@ impl AttemptIo for SimIo {
         }
         self.committed(self.link.write(move |origin| origin.commit(&upload, message.not_after_ms)).await).await
     }
+}
+
+impl SingleUploadIo for SimIo {
+    type Permit = ();
 
     /// Each attempt draws its path, so both meet in one life of a key. The mutants change uploads in parts.
     fn allows_single(&self) -> bool {
@@ -240,13 +253,6 @@ impl AttemptIo for SimIo {
             }
             other => self.committed(other.map(|(commit, _)| commit)).await,
         }
-    }
-
-    async fn delete(&self, _: NodeId, message: v1::DeleteOriginRequest) -> ChangeResult {
-        let key = self.id.key.clone();
-        let v1::DeleteOriginRequest { etag, version_id, not_after_ms, .. } = message;
-        let result = self.link.write(move |origin| origin.delete(&key, &etag, &version_id, not_after_ms)).await;
-        result.map_or_else(Into::into, |()| reply(Outcome::Done, None))
     }
 }
 
