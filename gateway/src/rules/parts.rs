@@ -154,7 +154,7 @@ pub(crate) fn check_whole(headers: &HeaderMap, parts: &[Named], lengths: &[u64])
     for algorithm in Algorithm::ALL {
         let Some(claimed) = text(headers, algorithm.header())? else { continue };
         let claimed = decode(claimed.strip_suffix(&format!("-{}", parts.len())).unwrap_or(claimed))?;
-        let digests = parts.iter().map(|part| part.digest(algorithm)).collect::<S3Result<Vec<_>>>()?;
+        let digests = digests_of_parts(algorithm, parts)?;
         let is_of_bytes = combined(algorithm, &digests, lengths).is_some_and(|crc| crc == claimed);
         if !is_of_bytes && algorithm.digest(&digests.concat()) != claimed {
             return Err(refuse(400, "BadDigest", format!("the parts do not match {}", algorithm.header())));
@@ -169,26 +169,42 @@ pub(crate) fn wants_full_object(headers: &HeaderMap, parts: &[Named]) -> bool {
         || algorithm_of_whole(headers, parts).is_some_and(|algorithm| composite(algorithm).is_none())
 }
 
+/// The algorithm of the checksum that the completion states, or else of the one that came with the first part.
 fn algorithm_of_whole(headers: &HeaderMap, parts: &[Named]) -> Option<Algorithm> {
     let stated = Algorithm::ALL.into_iter().find(|it| headers.contains_key(it.header()));
     stated.or_else(|| Some(parts.first()?.sent.as_ref()?.0))
 }
 
-/// The checksum to store with the object, if its parts share an algorithm. One that the completion states decides the type.
+/// The checksum to store with the object. It has none unless its parts share an algorithm.
+///
+/// S3 has two types: a *full-object* checksum is the CRC of all bytes, and a *composite* one is the checksum of the
+/// parts' checksums.
 pub(crate) fn digests_of_whole(headers: &HeaderMap, parts: &[Named], lengths: Option<&[u64]>) -> Digests {
-    let checksum = || {
-        let algorithm = algorithm_of_whole(headers, parts)?;
-        let digests = parts.iter().map(|part| part.digest(algorithm).ok()).collect::<Option<Vec<_>>>()?;
-        let is_wanted = |crc: &Vec<u8>| match headers.get(algorithm.header()) {
-            Some(stated) => *stated == encode(crc),
+    let Some(algorithm) = algorithm_of_whole(headers, parts) else { return Digests::new() };
+    let Ok(of_parts) = digests_of_parts(algorithm, parts) else { return Digests::new() };
+
+    if let Some(lengths) = lengths
+        && let Some(crc) = combined(algorithm, &of_parts, lengths)
+    {
+        // A client expects to read back the checksum that it has stated, so that decides the type.
+        let is_full_object = match headers.get(algorithm.header()) {
+            Some(stated) => *stated == encode(&crc),
             None => wants_full_object(headers, parts),
         };
-        match lengths.and_then(|lengths| combined(algorithm, &digests, lengths)).filter(is_wanted) {
-            Some(crc) => Some((algorithm.kind(), crc)),
-            None => Some((composite(algorithm)?, algorithm.digest(&digests.concat()))),
+        if is_full_object {
+            return Digests::new().with(algorithm.kind(), &crc);
         }
-    };
-    checksum().map(|(kind, digest)| Digests::new().with(kind, &digest)).unwrap_or_default()
+    }
+
+    match composite(algorithm) {
+        Some(kind) => Digests::new().with(kind, &algorithm.digest(&of_parts.concat())),
+        None => Digests::new(),
+    }
+}
+
+/// Each part's checksum. Fails if a part has none of this algorithm.
+fn digests_of_parts(algorithm: Algorithm, parts: &[Named]) -> S3Result<Vec<Vec<u8>>> {
+    parts.iter().map(|part| part.digest(algorithm)).collect()
 }
 
 /// The CRC of the concatenated parts, or `None` if `algorithm` is no CRC.
@@ -248,6 +264,29 @@ mod tests {
         assert_eq!(claim(Algorithm::Sha1, b"a"), "ok");
         assert_eq!([claim(Algorithm::Sha1, b"b"), claim(Algorithm::Crc32, b"a")], ["InvalidPart"; 2]);
         assert_eq!(code(named(&[2, 2].map(|number| part(number, Algorithm::Crc32, b"")))), "InvalidPartOrder");
+    }
+
+    #[test]
+    fn a_stated_checksum_decides_the_stored_type_before_the_header_and_the_algorithm() {
+        use Algorithm::{Crc32, Crc64Nvme, Sha1};
+        let of_parts = |it: Algorithm| it.digest(&[it.digest(b"12"), it.digest(b"345")].concat());
+        let as_composite = |it: Algorithm| Digests::new().with(composite(it).unwrap(), &of_parts(it));
+        let as_full = |it: Algorithm| Digests::new().with(it.kind(), &it.digest(b"12345"));
+        let (full_crc, composite_crc) = (encode(&Crc32.digest(b"12345")), encode(&of_parts(Crc32)));
+        let full_type = ("x-amz-checksum-type", "FULL_OBJECT");
+
+        for ([first, second], sent, expected) in [
+            ([Crc32, Crc32], vec![], as_composite(Crc32)),
+            ([Crc32, Crc32], vec![full_type], as_full(Crc32)),
+            ([Crc32, Crc32], vec![(Crc32.header(), full_crc.as_str())], as_full(Crc32)),
+            ([Crc32, Crc32], vec![full_type, (Crc32.header(), composite_crc.as_str())], as_composite(Crc32)),
+            ([Crc64Nvme, Crc64Nvme], vec![], as_full(Crc64Nvme)),
+            ([Sha1, Sha1], vec![full_type], as_composite(Sha1)),
+            ([Crc32, Sha1], vec![], Digests::new()),
+        ] {
+            let parts = named(&[part(1, first, b"12"), part(2, second, b"345")]).unwrap();
+            assert_eq!(digests_of_whole(&headers(&sent), &parts, Some(&[2, 3])), expected, "{first:?}, {sent:?}");
+        }
     }
 
     #[test]
