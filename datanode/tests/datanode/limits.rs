@@ -1,8 +1,7 @@
 //! Per-client limits on calls, connections and message size. Meta nodes use the same listener.
 
 use crate::support::{
-    FakeMeta, PublishMode, SLOT, arm, client, commit, frame, grant, node, node_with, refusal, sign, status,
-    test_deadline, until,
+    FakeMeta, PublishMode, SLOT, arm, client, commit, frame, grant, node, node_with, refusal, sign, status, until,
 };
 use bytes::Bytes;
 use quarry_proto::{
@@ -11,7 +10,6 @@ use quarry_proto::{
 };
 use quarry_trust::Limits;
 use quarry_wire::limits::MESSAGE_BYTES_MAX;
-use tokio::time::Instant;
 
 fn too_many(refusal: Refusal) -> (String, u64, u64) {
     match refusal {
@@ -30,42 +28,27 @@ async fn calls_over_the_client_limit_are_refused_except_admin_calls() {
     let armed = arm(&a, &signed, 7).await.unwrap();
     let one = frame(&grant, 0, "one");
     crate::support::Peer::new().put(&armed, &one).await.unwrap();
-    // The shard does not answer: the commit waits.
+
+    // The shard does not answer, so the commit holds the client's only permit.
     meta.state.lock().publish_mode = PublishMode::Hang;
-    {
-        let (frames, deadline) = ([&one], test_deadline());
-        let refused = loop {
-            assert!(Instant::now() < deadline, "the call limit was not enforced");
-            let commits = commit(&a, &grant, &frames);
-            tokio::pin!(commits);
-            tokio::select! {
-                // The commit arrived while an Arm call was in flight.
-                answer = &mut commits => {
-                    too_many(answer.unwrap_err());
-                    until("the permit is released", async || arm(&a, &signed, 7).await.is_ok()).await;
-                }
-                refused = async {
-                    loop {
-                        assert!(Instant::now() < deadline, "the call limit was not enforced");
-                        // The Arm call may arrive before the commit.
-                        if let Err(refused) = arm(&a, &signed, 7).await {
-                            return refused;
-                        }
-                        tokio::task::yield_now().await;
-                    }
-                } => {
-                    // Status calls are served while the commit is in flight.
-                    assert!(futures::poll!(&mut commits).is_pending());
-                    assert_eq!(status(&a).await.claims_open, 1);
-                    break refused;
-                }
-            }
-        };
-        assert!(refused.to_string().contains("limits.calls_per_client_max"), "{refused}");
-        assert_eq!(too_many(refused), ("calls of one client in flight".to_owned(), 1, 2));
-        meta.state.lock().publish_mode = PublishMode::Apply;
+    let frames = [&one];
+    let mut waiting = Box::pin(commit(&a, &grant, &frames));
+    tokio::select! {
+        answer = &mut waiting => panic!("the commit has not waited for the shard: {answer:?}"),
+        () = until("the shard has the commit", async || meta.state.lock().hung_publishes > 0) => {}
     }
+
+    let Err(refused) = arm(&a, &signed, 7).await else { panic!("the call limit was not enforced") };
+    assert!(refused.to_string().contains("limits.calls_per_client_max"), "{refused}");
+    assert_eq!(too_many(refused), ("calls of one client in flight".to_owned(), 1, 2));
+
+    // Status calls are served while the commit is in flight.
+    assert!(futures::poll!(&mut waiting).is_pending());
+    assert_eq!(status(&a).await.claims_open, 1);
+
     // Cancelling the commit frees its permit, and the frame can still be committed.
+    meta.state.lock().publish_mode = PublishMode::Apply;
+    drop(waiting);
     until("the permit is released", async || arm(&a, &signed, 7).await.is_ok()).await;
     assert_eq!(commit(&a, &grant, &[&one]).await.unwrap(), [Code::Committed]);
 }

@@ -128,6 +128,8 @@ pub(crate) struct FakeMetaState {
     /// The number of DescribeObjects calls.
     pub(crate) policy_fetches: u64,
     pub(crate) publish_mode: PublishMode,
+    /// The number of calls that have arrived in [`PublishMode::Hang`].
+    pub(crate) hung_publishes: u64,
     /// Simulates an older build without batched publishes.
     pub(crate) batching_unsupported: bool,
     /// The number of publishes in each call.
@@ -366,7 +368,10 @@ impl Control for FakeMetaService {
             PublishMode::Refuse => {
                 Err(Refusal::Untrusted(v1::Untrusted { why: "revoked meanwhile".to_owned() }).into())
             }
-            PublishMode::Hang => pending().await,
+            PublishMode::Hang => {
+                self.0.lock().hung_publishes += 1;
+                pending().await
+            }
             PublishMode::Redirect(address) => {
                 Err(Refusal::NotLeader(v1::NotLeader { group: 1, leader: 9, address }).into())
             }
