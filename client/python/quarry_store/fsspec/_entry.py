@@ -176,6 +176,15 @@ class Entry:
         with self.errors():
             return (yield from self.objects._open(self.key, None, read_once=self.key.endswith(".distcp")))
 
+    def open_unless_folder(self) -> Steps[Opened | None]:
+        """Returns `None` for a folder, which fsspec passes to a transfer like any file."""
+        try:
+            return (yield from self.open())
+        except (FileNotFoundError, IsADirectoryError):
+            if (yield from self.is_folder()):
+                return None
+            raise
+
     def delete(self, only: ObjectStat | None = None) -> Steps[Literal["done", "pending"] | None]:
         """Deletes what `stat` finds, even an object that only the origin has. With `only`, just that version."""
         if not self.key:

@@ -18,7 +18,7 @@ from fsspec.asyn import AsyncFileSystem
 from fsspec.implementations.local import LocalFileSystem
 
 from .._native import Objects, Rules
-from ._names import DRAFT, WAITING, is_marker
+from ._names import DRAFT, WAITING, is_marker, step_of
 from ._rules import warn
 
 Order: TypeAlias = Literal["markers last", "any"]
@@ -116,6 +116,13 @@ async def plan_put(fs: AsyncFileSystem, source: Any, target: Any, recursive: boo
         elif not recursive and os.path.isdir(path) and os.listdir(path):
             warn_of_folder(path)
     return plan
+
+
+def transfer_order(pairs: list[Pair]) -> tuple[list[Pair], list[Pair]]:
+    """Returns the plain files, which go first, and the markers in the order of their steps."""
+    files = [pair for pair in pairs if not is_marker(pair.target)]
+    markers = [pair for pair in pairs if is_marker(pair.target)]
+    return files, sorted(markers, key=lambda pair: step_of(pair.target.rpartition("/")[0]) or 0)
 
 
 def warn_of_folder(path: object) -> None:

@@ -1,9 +1,12 @@
-"""Plans the reads of many ranges of one object."""
+"""Plans the reads of many ranges, without I/O."""
 
-from collections.abc import Sequence
-from typing import NamedTuple
+from collections.abc import Iterable, Sequence
+from typing import Any, NamedTuple, TypeAlias
 
 from .._native import PAGE_BYTES
+
+Bounds: TypeAlias = tuple[int | None, int | None]
+"""The start and the end of a range, as in a slice."""
 
 GAP_BYTES_MAX = 256 << 10
 """Reading this much in vain is cheaper than another request, for which a data node verifies a whole page."""
@@ -14,6 +17,23 @@ class Read(NamedTuple):
     span: range
     serves: list[int]
     """The indexes of the ranges within `span`."""
+
+    def cut(self, data: bytes, wanted: range) -> bytes:
+        """Returns the range `wanted` of the object, given the `data` of this read."""
+        return data[wanted.start - self.span.start : wanted.stop - self.span.start]
+
+
+def by_path(paths: list[str], starts: Any, ends: Any) -> dict[str, dict[int, Bounds]]:
+    """Groups the arguments of `cat_ranges` by object. Each range keeps its index in the call."""
+    if not isinstance(paths, list):
+        raise TypeError("paths must be a list")
+    # A single start or end applies to every path.
+    starts, ends = (it if isinstance(it, Iterable) else [it] * len(paths) for it in (starts, ends))
+
+    groups: dict[str, dict[int, Bounds]] = {}
+    for index, (path, start, end) in enumerate(zip(paths, starts, ends, strict=True)):
+        groups.setdefault(path, {})[index] = start, end
+    return groups
 
 
 def plan(spans: Sequence[range]) -> list[Read]:

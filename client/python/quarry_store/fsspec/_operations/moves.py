@@ -1,0 +1,143 @@
+"""Copies and moves objects. The cluster cannot rename, so this process reads each object and puts it again.
+
+`_plan` decides which file goes where. `_rules` decides when the source of a move may be deleted, and warns if a call
+has harmed the checkpoints of a run.
+"""
+
+from typing import Any
+
+from fsspec.asyn import sync
+
+from ..._core.calls import complete_async
+from ..._native import Rules
+from ..._object_stat import ObjectStat
+from .. import _checkpoints, _rules, _saves
+from .._callers import reported_to_trainer
+from .._checkpoints import Parts
+from .._names import is_commit, is_marker
+from .._plan import Pair, Plan, plan_copy, warn_of_folder
+from .._writing import Draft
+from .deletes import Deletes, needs_recursive
+
+
+class Moves(Deletes):
+    async def _copy(
+        self,
+        path1: Any,
+        path2: Any,
+        recursive: bool = False,
+        on_error: str | None = None,
+        maxdepth: int | None = None,
+        **options: Any,
+    ) -> None:
+        skips_missing = on_error == "ignore" or (on_error is None and recursive)
+        plan = await plan_copy(self, path1, path2, recursive, maxdepth)
+        if not plan.pairs and not recursive:
+            warn_of_folder(path1)
+
+        async def copy(pair: Pair) -> None:
+            try:
+                stat = await self._cp_file(*pair, plan=None if plan.order == "any" else plan, **options)
+                if not stat and not recursive:
+                    warn_of_folder(pair.source)
+            except FileNotFoundError as error:
+                # Only a source that has vanished is skipped, not a target's missing namespace or shard.
+                if not skips_missing or error.filename != pair.source:
+                    raise
+                if on_error is None:
+                    _rules.warn(f"{pair.source} is not copied, because it has vanished")
+
+        watches = await self._watch_targets(plan)
+        await self._markers_last(copy, plan.pairs)
+        await complete_async(_rules.warn_after_copy(watches))
+
+    async def _cp_file(self, path1: str, path2: str, *, plan: Plan | None = None, **options: Any) -> ObjectStat | None:
+        """Reads and puts, also during a transaction. Returns what it has read, or `None` for a folder.
+
+        `plan` has the call's other files, if the caller copies the markers last.
+        """
+        source = await self._entry(path1)
+        target = await self._entry(path2)
+        opened = await complete_async(source.open_unless_folder())
+        if opened is None:
+            return None
+
+        kept = {"content_type": opened.stat.content_type, "metadata": opened.stat.metadata}
+        put_options = self._put_options(kept | options, False)
+        put_options["expected_length"] = opened.stat.size
+
+        # The copy of a marker names the copies of its parts. It keeps the time of its save, which orders a run.
+        parts = Parts()
+        if is_marker(source.key) and is_marker(target.key):
+            listed = await complete_async(_checkpoints.copied_parts(source, target, plan.targets if plan else {}))
+            parts = Parts(listed, plan.keys_beside(target.path) if plan else ())
+            if opened.stat.modified and Rules.is_marker_by_name(target.key):
+                metadata = dict(put_options.get("metadata") or {})
+                put_options["metadata"] = Rules.with_save_time(metadata, opened.stat.modified)
+
+        draft = await complete_async(Draft.begin(target, put_options, "markers last" if plan else "any", parts))
+        try:
+            for span in opened.chunks(range(opened.stat.size)):
+                await complete_async(draft.write(await complete_async(opened.read(span))))
+            await complete_async(draft.publish())
+        finally:
+            # This does nothing to a published object.
+            draft.abort()
+        return opened.stat
+
+    def mv(self, path1: Any, path2: Any, recursive: bool = False, maxdepth: int | None = None, **options: Any) -> None:
+        """Copies, and then deletes exactly what it has copied. A source that has changed raises `ConflictError`."""
+        with reported_to_trainer(self._caller, path2):
+            sync(self.loop, self._mv, path1, path2, recursive, maxdepth, **options)
+
+    async def _mv_file(self, path1: str, path2: str) -> None:
+        await self._mv([path1], [path2])
+
+    async def _mv(
+        self, path1: Any, path2: Any, recursive: bool = False, maxdepth: int | None = None, **options: Any
+    ) -> None:
+        source = self._strip_protocol(path1)
+        target = self._strip_protocol(path2)
+        if source == target:
+            return
+
+        # Torch ends a save by renaming `.metadata.tmp`.
+        if isinstance(source, str) and isinstance(target, str) and is_commit(source, target):
+            draft = await self._entry(source)
+            marker = await self._entry(target)
+            return await complete_async(_saves.commit(draft, marker, self._put_options(options, False)))
+
+        plan = await plan_copy(self, path1, path2, recursive, maxdepth)
+        if not plan.pairs:
+            raise needs_recursive("moving", path1)
+        await self._move_files(plan, recursive, options)
+        if recursive and not maxdepth:
+            await self._delete_folders(plan.folders)
+
+    async def _move_files(self, plan: Plan, recursive: bool, options: dict[str, Any]) -> None:
+        """Copies the files, waits for the uploads that the copies need, and then deletes the copied versions."""
+        copied: dict[str, ObjectStat] = {}
+        messages: list[str] = []
+
+        async def copy(pair: Pair) -> None:
+            if stat := await self._cp_file(*pair, plan=plan, **options):
+                copied[pair.source] = stat
+            elif not recursive:
+                _rules.warn(f"{pair.source} is not moved, because a folder needs recursive=True")
+
+        async def secure(pair: Pair) -> None:
+            if message := await complete_async(_rules.secure_copy(*await self._entries(pair))):
+                messages.append(message)
+
+        source_watches = await complete_async(_rules.watch(await self._entries(source for source, _ in plan.pairs)))
+        target_watches = await self._watch_targets(plan)
+        await self._markers_last(copy, plan.pairs)
+
+        # A source may be the only version in the origin until its copy is uploaded.
+        await self._each(secure, [pair for pair in plan.pairs if pair.source in copied])
+        if messages:
+            _rules.warn(min(messages))
+
+        await self._delete([*copied], copied)
+        await complete_async(_rules.warn_after_removal(source_watches))
+        await complete_async(_rules.warn_after_copy(target_watches))

@@ -1,0 +1,142 @@
+"""Reads objects into memory (`cat`) and into local files (`get`).
+
+All bytes that a call returns of one object are of one version. `_ranges` decides which ranges share a request, and
+`_plan` which file goes where.
+"""
+
+import asyncio
+import os
+import uuid
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import Any
+
+from fsspec.callbacks import DEFAULT_CALLBACK
+
+from ..._core.calls import complete_async, in_thread
+from ..._objects import handles
+from ...errors import ConflictError
+from .. import _checkpoints, _ranges
+from .._entry import Entry
+from .._names import is_marker
+from .._plan import Pair, plan_get, warn_of_folder
+from .._ranges import Bounds
+from .base import Base
+
+
+class Reads(Base):
+    async def _cat_file(self, path: str, start: int | None = None, end: int | None = None, **_: Any) -> bytes:
+        return (await self._read(path, [(start, end)], asyncio.Semaphore()))[0]
+
+    async def _cat_ranges(
+        self, paths: list[str], starts: Any, ends: Any, max_gap: int | None = None, on_error: str = "return", **_: Any
+    ) -> list[bytes | Exception]:
+        """Opens each object once, so that its ranges are of one version, and merges nearby ones."""
+        by_path = _ranges.by_path(paths, starts, ends)
+        results: dict[int, bytes | Exception] = {}
+        permits = asyncio.Semaphore(self.batch_size)
+
+        async def read(path: str) -> None:
+            wanted = by_path[path]
+            try:
+                results.update(zip(wanted, await self._read(path, [*wanted.values()], permits), strict=True))
+            except Exception as error:
+                if on_error != "return":
+                    raise
+                results.update(dict.fromkeys(wanted, error))
+
+        await self._each(read, by_path)
+        return [results[index] for index in range(len(paths))]
+
+    async def _read(self, path: str, bounds: list[Bounds], permits: asyncio.Semaphore) -> list[bytes]:
+        """Starts over if the object changes meanwhile."""
+        entry = await self._entry(path)
+        for _ in range(handles._OVERWRITES_PER_READ if entry.objects.overwrite else 1):
+            with suppress(ConflictError):
+                return await self._read_version(entry, bounds, permits)
+        return await self._read_version(entry, bounds, permits)
+
+    async def _read_version(self, entry: Entry, bounds: list[Bounds], permits: asyncio.Semaphore) -> list[bytes]:
+        opened = await complete_async(entry.open())
+        spans = [range(opened.stat.size)[start:end] for start, end in bounds]
+        results = [b""] * len(spans)
+
+        async def fetch(read: _ranges.Read) -> None:
+            async with permits:
+                data = await complete_async(opened.read(read.span))
+            for index in read.serves:
+                results[index] = read.cut(data, spans[index])
+
+        reads = _ranges.plan(spans)
+        with entry.errors():
+            await (fetch(reads[0]) if len(reads) == 1 else self._each(fetch, reads))
+        return results
+
+    async def _get(
+        self,
+        rpath: Any,
+        lpath: Any,
+        recursive: bool = False,
+        callback: Any = DEFAULT_CALLBACK,
+        maxdepth: int | None = None,
+        **options: Any,
+    ) -> None:
+        plan = await plan_get(self, rpath, lpath, recursive, maxdepth)
+        callback.set_size(len(plan.pairs))
+        if not plan.pairs and not recursive:
+            warn_of_folder(rpath)
+
+        async def download(pair: Pair) -> None:
+            if is_marker(pair.source) and plan.order != "any":
+                await complete_async(_checkpoints.check_source(await self._entry(pair.source)))
+            with callback.branched(*pair) as child:
+                await self._get_file(*pair, callback=child)
+            if not recursive and os.path.isdir(pair.target):
+                warn_of_folder(pair.source)
+            callback.relative_update(1)
+
+        await self._markers_last(download, plan.pairs, options.get("batch_size"))
+
+    async def _get_file(self, rpath: str, lpath: Any, callback: Any = DEFAULT_CALLBACK, **_: Any) -> None:
+        """A failed download leaves the local file as it was."""
+        entry = await self._entry(rpath)
+        opened = await complete_async(entry.open_unless_folder())
+        if opened is None:
+            os.makedirs(lpath, exist_ok=True)
+            return
+
+        callback.set_size(opened.stat.size)
+        with _local_target(lpath) as file:
+            for span in opened.chunks(range(opened.stat.size)):
+                with entry.errors():
+                    data = await complete_async(opened.read(span))
+                await in_thread(partial(file.write, data))
+                callback.relative_update(len(data))
+
+
+@contextmanager
+def _local_target(path: Any) -> Iterator[Any]:
+    """Opens the target of a download. A regular file is replaced only if the block succeeds."""
+    # The caller's open file stays open.
+    if hasattr(path, "write"):
+        yield path
+        return
+
+    # A rename would replace a device or a pipe, instead of writing to it.
+    if os.path.exists(path) and not os.path.isfile(path):
+        with open(path, "wb") as device:
+            yield device
+        return
+
+    # A rename works only within one file system, so the bytes go beside the file that a link points to.
+    target = os.path.realpath(path)
+    os.makedirs(os.path.dirname(target), exist_ok=True)
+    unfinished = os.path.join(os.path.dirname(target), f".quarry-{uuid.uuid4().hex}")
+    try:
+        with open(unfinished, "xb") as file:
+            yield file
+        os.replace(unfinished, target)
+    finally:
+        with suppress(FileNotFoundError):
+            os.unlink(unfinished)

@@ -1,0 +1,96 @@
+"""Stores bytes (`pipe`) and local files (`put`), and prepares their folder (`makedirs`).
+
+A checkpoint's marker (`.metadata`) is stored after the other files of its call. During a transaction (`_intrans`),
+writes go through fsspec's blocking methods, which open a file that the transaction publishes at its end.
+"""
+
+import os
+from collections.abc import Mapping
+from functools import partial
+from typing import Any
+
+from fsspec import AbstractFileSystem
+from fsspec.asyn import sync
+from fsspec.callbacks import DEFAULT_CALLBACK
+
+from ..._core.calls import complete, complete_async, in_thread
+from .. import _rules, _saves, _writing
+from .._callers import is_torch, reported_to_trainer
+from .._checkpoints import Parts
+from .._names import is_marker
+from .._plan import Pair, Plan, plan_put
+from .base import Base
+
+
+class Writes(Base):
+    async def _pipe(self, path: Any, value: Any = None, **options: Any) -> list[None]:
+        values = dict(path) if isinstance(path, Mapping) else {os.fspath(path): value}
+        for are_markers in (False, True):
+            if some := {name: data for name, data in values.items() if is_marker(os.fspath(name)) == are_markers}:
+                await super()._pipe(some, **options)
+        return [None] * len(values)
+
+    async def _pipe_file(self, path: str, value: Any, mode: str = "overwrite", **options: Any) -> None:
+        if self._intrans:
+            await in_thread(partial(AbstractFileSystem.pipe_file, self, path, value, mode, **options))
+        else:
+            entry = await self._entry(path)
+            await complete_async(_writing.put(entry, value, self._put_options(options, mode == "create")))
+
+    async def _put(
+        self,
+        lpath: Any,
+        rpath: Any,
+        recursive: bool = False,
+        callback: Any = DEFAULT_CALLBACK,
+        maxdepth: int | None = None,
+        **options: Any,
+    ) -> None:
+        plan = await plan_put(self, lpath, rpath, recursive, maxdepth)
+        callback.set_size(len(plan.pairs))
+
+        async def upload(pair: Pair) -> None:
+            with callback.branched(*pair) as child:
+                await self._upload(*pair, plan, child, **options)
+            callback.relative_update(1)
+
+        watches = await self._watch_targets(plan)
+        await self._markers_last(upload, plan.pairs)
+        await complete_async(_rules.warn_after_copy(watches))
+
+    async def _put_file(
+        self, lpath: str, rpath: str, mode: str = "overwrite", callback: Any = DEFAULT_CALLBACK, **options: Any
+    ) -> None:
+        await self._upload(lpath, rpath, Plan([]), callback, mode, **options)
+
+    async def _upload(
+        self, lpath: str, rpath: str, plan: Plan, callback: Any, mode: str = "overwrite", **options: Any
+    ) -> None:
+        if os.path.isdir(lpath):
+            return
+        if self._intrans:
+            await in_thread(partial(AbstractFileSystem.put_file, self, lpath, rpath, callback, mode, **options))
+            return
+
+        callback.set_size(size := os.path.getsize(lpath))
+        put_options = self._put_options(options, mode == "create")
+        entry = await self._entry(rpath)
+        parts = Parts(beside=plan.keys_beside(entry.path))
+        await complete_async(_writing.put_file(entry, lpath, put_options, plan.order, parts))
+        callback.relative_update(size)
+
+    def makedirs(self, path: str, exist_ok: bool = False) -> None:
+        """Raises `FileNotFoundError` if the namespace does not exist. Folders are not stored."""
+        with reported_to_trainer(self._caller, path):
+            sync(self.loop, self._makedirs, path, exist_ok)
+            # Each rank of a save calls this before it writes.
+            if self._strip_protocol(path) and is_torch(self._caller):
+                complete(_saves.begin(complete(self._locate(path))))
+
+    async def _makedirs(self, path: str, exist_ok: bool = False) -> None:
+        if self._strip_protocol(path):
+            await self._entry(path)
+
+    async def _mkdir(self, path: str, create_parents: bool = True, **_: Any) -> None:
+        """Checks that the namespace exists. Folders are not stored."""
+        await self._makedirs(path)
