@@ -25,23 +25,35 @@ class Stat:
     """The metadata of a value."""
 
     size: int
+    """Its length in bytes."""
     version: str
+    """The version that its put returned, for `if_version`."""
     crc32c: int
+    """The CRC-32C of its bytes."""
     state: Literal["present", "loading", "waiting", "lost"]
+    """A present or loading value can be read. The holders of a waiting one are away, and a lost one has none."""
     resident: list[int]
     """The data nodes that have a copy in memory."""
     journaled: list[int]
     """The data nodes that have a copy on disk."""
     hold: float | None
-    """The seconds until the value is removed, if it was put with a TTL."""
+    """Another name for `ttl`."""
+
+    @property
+    def ttl(self) -> float | None:
+        """The seconds until the value is removed, if it was put with a TTL."""
+        return self.hold
 
 
 class _Base(Handle[_native.Namespace]):
     def __init__(self, native: _native.Namespace, link: Link) -> None:
         super().__init__(native, link)
-        self.name = native.name
-        self.durable = native.durable
-        self.copies = native.copies
+        self.name: str = native.name
+        """The namespace's name."""
+        self.durable: bool = native.durable
+        """Whether its values are on disk. Otherwise they may be evicted."""
+        self.copies: int = native.copies
+        """The number of copies that a value has by default."""
 
     def _reopen(self, client: _native.Client) -> _native.Namespace:
         return client.namespace(self.name, None).wait()
@@ -68,7 +80,11 @@ def put(
 ) -> Steps[str]:
     """Stores the bytes of `data` and returns their version.
 
-    An existing key raises `AlreadyExistsError`, unless `replace` is set. `if_version` replaces only that version.
+    An existing key raises `AlreadyExistsError`, unless `replace` is set. `if_version` replaces only that version, and
+    otherwise raises `ConflictError`. A put that finds no room raises `NoSpaceError`. After `IndeterminateError`, the
+    key has either the old value or the new one.
+
+    A value must be smaller than 64 MiB, and than a sixteenth of a data node's region. Store larger data in `Objects`.
 
     Durable namespaces also take `copies` (1 to 3), `ttl` (remove the value after this many seconds) and `bulk` (keep
     no copy in memory).
@@ -99,7 +115,8 @@ def put_many(
 def get(self: _Base, key: Key, *, fresh: bool = False, timeout: float | None = None) -> Steps[Value | None]:
     """Returns the value, or `None` if the key does not exist.
 
-    Unless `fresh` is set, another client may have replaced or deleted it up to 5 seconds ago.
+    Unless `fresh` is set, another client may have replaced or deleted it up to 5 seconds ago. A value whose
+    copies are all damaged raises `IntegrityError`, and a durable one without a copy `LostError`.
     """
     return single(key, (yield from step(self._native.get([key], fresh, timeout))))
 
@@ -162,7 +179,7 @@ def delete_many(self: _Base, keys: Iterable[Key], *, timeout: float | None = Non
 
 
 class Namespace(_Base):
-    """A set of keys with one class and number of copies. Threads may share it. Timeouts are in seconds."""
+    """A namespace of values, from `Client.namespace`. Threads may share it. Timeouts are in seconds."""
 
     put = blocking(put)
     put_many = blocking(put_many)

@@ -48,7 +48,8 @@ class Value:
 
     __hash__: ClassVar[None]  # type: ignore[assignment]
     @property
-    def version(self) -> str: ...
+    def version(self) -> str:
+        """The version that the put returned."""
     def __len__(self) -> int: ...
     def __bytes__(self) -> bytes: ...
     def __eq__(self, other: object, /) -> bool: ...
@@ -241,7 +242,8 @@ class Reader:
     def read(self, start: int, length: int) -> tuple[bytes, Call[int]]: ...
 
 @final
-class BlockKey: ...
+class BlockKey:
+    """A name that is already hashed, with the group of its block. `BlockClient.keys` returns it."""
 
 @final
 class Blocks:

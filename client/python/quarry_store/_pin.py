@@ -59,7 +59,11 @@ def get_into_many(self: _Base, items: Items, *, timeout: float | None = None) ->
 
 
 class Pin(_Base):
-    """A read-only view of values as they were when pinned. It renews itself until it is released or collected."""
+    """A read-only view of values as they were when pinned. It renews itself until it is released or collected.
+
+    `Namespace.pin` returns one, and a `with` block releases it. `key in pin` tells whether it has a value; any other
+    key reads as missing. If a renewal comes too late, reads raise `PinExpiredError`.
+    """
 
     get = blocking(get)
     get_many = blocking(get_many)

@@ -42,6 +42,7 @@ __all__ = [
 
 Tag = TypeVar("Tag")
 Block: TypeAlias = Data | Sequence[Data]
+"""The memory of one block: a buffer or a list of buffers, in host memory."""
 
 SETTINGS: Mapping[str, type] = {
     "cluster": str,
@@ -117,11 +118,11 @@ class Queue(Generic[Tag]):
         return self._native.fileno()
 
     def submit(self, job: Job, tag: Tag) -> None:
-        """Starts `job` without blocking."""
+        """Starts `job` without blocking. `drain` returns its outcome with `tag`, which may be any object."""
         self._native.submit(job._call, (tag, job))
 
     def wait(self, timeout: float) -> bool:
-        """Waits for the event fd and resets it. Returns whether it was signalled."""
+        """Waits up to `timeout` seconds for the event fd, and resets it. Returns whether it was signalled."""
         poll = select.poll()
         poll.register(self, select.POLLIN)
         poll.poll(max(timeout, 0) * 1000)
@@ -136,6 +137,8 @@ class Queue(Generic[Tag]):
 
 class BlockClient:
     """Stores KV-cache blocks in a namespace of class cache. Threads may share it.
+
+    `cluster` and `options` are those of `connect`. A `with` block closes the client.
 
     `budget` is the time in seconds for a lookup, and for each 32 MiB of a transfer. A lock that is never unlocked ends
     after `lock_ttl` seconds. Wrong settings raise an error; an unreachable cluster is retried in the background.
@@ -161,7 +164,8 @@ class BlockClient:
         if isinstance(key_format, bool) or key_format not in (1, 2):
             raise ConfigurationError(f"the Quarry setting key_format must be 1 or 2, not {key_format!r}")
         logs.start()
-        self.namespace = namespace
+        self.namespace: str = namespace
+        """The namespace's name."""
         settings = resolve(cluster, **options)
         self._native = _native.open_blocks(settings, namespace, budget, lock_ttl, lease_hits, key_format == 2).wait()
         self._errors = _ErrorLog()

@@ -1,4 +1,4 @@
-"""The exceptions of this package. A missing key is not an error: gets return `None`."""
+"""The exceptions, which `quarry_store` exports too. A missing key is not an error: gets return `None`."""
 
 from collections.abc import Sequence
 
@@ -60,7 +60,7 @@ class OriginError(QuarryError):
 
 
 class UploadError(QuarryError):
-    """The cluster has the object, but it was not uploaded. Its `stat` has the state and the cause."""
+    """The cluster has the object, but it was not uploaded. `Objects.stat` has the state and the cause."""
 
 
 class UploadTimeoutError(UploadError, UnavailableError, TimeoutError):

@@ -20,6 +20,7 @@ from .errors import QuarryError
 __all__ = ["Collector", "export"]
 
 Source: TypeAlias = Client | AsyncClient | BlockClient
+"""A client that has counters."""
 
 _MIRROR_INTERVAL = 1.0
 
@@ -65,9 +66,11 @@ class Collector(registry.Collector):
         self._counts: dict[Source, dict[_Series, float]] = {client: {} for client in clients}
 
     def add(self, client: Source) -> None:
+        """Includes `client` in the sums. Adding it again changes nothing."""
         self._counts.setdefault(client, {})
 
     def collect(self) -> Iterator[CounterMetricFamily]:
+        """Yields the sums. A registry calls this at each scrape."""
         families: dict[_Family, CounterMetricFamily] = {}
         for (family, labels), value in self._sums().items():
             if family not in families:

@@ -1,4 +1,4 @@
-"""A storage backend for SGLang's HiCache. Each page of each host pool is one block.
+"""A storage backend for SGLang's HiCache. Each page of each host pool is one block. See docs/use/engines/sglang.md.
 
 SGLang looks up, loads and stores on three worker threads, so each call waits for its job. `sglang_scheduling` adds the
 work on the scheduler's thread: it admits hits as the host pool has room, and stores the prefixes in use again.

@@ -40,10 +40,13 @@ class _Base:
 
 
 class Client(_Base):
-    """A connection to a cluster. Threads may share it; after a fork or pickling it connects again."""
+    """A connection to a cluster. Threads may share it; after a fork or pickling it connects again.
+
+    `connect` returns one, and a `with` block closes it.
+    """
 
     def namespace(self, name: str, *, timeout: float | None = None) -> Namespace:
-        """Opens a namespace, or raises `NamespaceNotFoundError`."""
+        """Opens a namespace of values, or raises `NamespaceNotFoundError`."""
         return Namespace(self._native.namespace(name, timeout).wait(), self._link)
 
     def create_namespace(
@@ -58,11 +61,14 @@ class Client(_Base):
         exist_ok: bool = False,
         timeout: float | None = None,
     ) -> Namespace:
-        """Creates a namespace, which needs admin credentials.
+        """Creates a namespace of values, which needs admin credentials. A taken name raises `AlreadyExistsError`.
 
-        Unless it is `durable`, its values live only in memory and may be evicted. A put needs `min_copies` of its
-        `copies`, by default two. With `exist_ok`, an existing namespace of the same class is opened with its own
-        settings.
+        Options:
+            durable: keeps the values on disk. Otherwise they live only in memory, and may be evicted.
+            copies: the number of data nodes that hold each value, 1 to 3.
+            min_copies: the copies that a put needs; two, or one if `copies` is 1.
+            quota_bytes: the limit of the namespace's bytes, all copies counted; no limit.
+            exist_ok: opens an existing namespace of the same class, with its own settings.
         """
         least = min_copies_of(min_copies, least)
         spec = {"name": name, "durable": durable, "copies": copies, "least": least, "quota_bytes": quota_bytes}
@@ -83,7 +89,7 @@ class Client(_Base):
             copies, min_copies, quota_bytes: as in `create_namespace`.
             upload, ttl: the defaults of `Objects.put`; "auto" with an origin, and no TTL.
             upload_rate, upload_parts: the bytes per second and parts at once that one node uploads; no limit and 16.
-            revalidate_after: the seconds for which a node relies on the origin's metadata; 5.
+            revalidate_after: the seconds for which a node relies on the origin's metadata; by default 5.
             overwrite: lets a put replace an existing object; by default an object is created once.
         """
         return Objects(complete(create_objects(self._native, name, settings, exist_ok, timeout)), self._link)
@@ -128,7 +134,7 @@ class Client(_Base):
 
 
 class AsyncClient(_Base):
-    """`Client` for asyncio. It is not tied to one event loop."""
+    """`Client` for asyncio, from `connect_async`. Its namespaces are async too. It is not tied to one event loop."""
 
     async def namespace(self, name: str, *, timeout: float | None = None) -> AsyncNamespace:
         """See `Client.namespace`."""
@@ -197,10 +203,12 @@ class AsyncClient(_Base):
 def connect(cluster: Location | None = None, **options: Unpack[Options]) -> Client:
     """Connects through a cluster file or a `quarry://` URL, by default `$QUARRY_CLUSTER`.
 
+    A missing or unusable cluster file or PEM file raises `ConfigurationError`.
+
     Options:
         credentials: a PEM file in place of the one that `cluster` names; by default `$QUARRY_CREDENTIALS`.
-        timeout: seconds for each call that has no `timeout` of its own; 10.
-        window_bytes: the limit of bytes in flight per direction; 128 MiB.
+        timeout: seconds for each call that has no `timeout` of its own; by default 10.
+        window_bytes: the limit of bytes in flight per direction; by default 128 MiB, and at least 64 MiB.
         provider, fabric_bind: the libfabric provider and the local IP address; detected.
         congestion_control: the fabric's TCP algorithm; by default `$QUARRY_CONGESTION_CONTROL`, then the host's.
         host, zone: where this process runs, to read the nearest copy; by default `$QUARRY_HOST` and `$QUARRY_ZONE`.

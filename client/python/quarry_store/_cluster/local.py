@@ -26,13 +26,17 @@ class LocalGateway:
     """How S3 clients reach a local cluster. The key and the socket have the role admin."""
 
     endpoint: str
+    """The URL to pass to an S3 client."""
     socket: str
+    """The path of the gateway's Unix socket."""
     access_key: str
+    """The ID of the S3 key."""
     secret_key: str = field(repr=False)
+    """Its secret."""
 
 
 class LocalCluster:
-    """A cluster that runs until `close`, or until this process ends."""
+    """The cluster of `up`. It runs until `close`, the end of its `with` block, or the end of this process."""
 
     file: Path
     """The cluster file, with admin credentials. Other processes can connect through it."""
@@ -85,6 +89,9 @@ def up(
     A value must be smaller than a sixteenth of `memory`, and than 64 MiB. Without `directory` the cluster is temporary.
     A `directory` that holds a cluster is reopened with its settings, durable values and objects.
     With `gateway`, the cluster also serves S3.
+
+    `memory` is a number of bytes, or a size such as "1GiB". A cluster that fails to start raises `ConfigurationError`,
+    and one that is not ready after `timeout` seconds `DeadlineError`.
     """
     with ExitStack() as cleanup:
         if directory is None:

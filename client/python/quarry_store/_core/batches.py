@@ -15,8 +15,10 @@ from .calls import Steps, step
 
 T = TypeVar("T")
 Key: TypeAlias = str | bytes
+"""A string stands for its UTF-8. The key of a value or object has 1 to 512 bytes."""
 # With `Data` as the mapping's values, mypy would reject a literal that mixes buffer types.
 Items: TypeAlias = Mapping[Any, Any] | Iterable[tuple[Key, Data]]
+"""A mapping from `Key` to `Data`, or such pairs."""
 Lengths: TypeAlias = list[int | QuarryError | None]
 """For each key of a read: the length of its value, its error, or `None` if the key does not exist."""
 

@@ -8,6 +8,7 @@ from typing import Any, Self, TypeAlias, TypedDict, Unpack
 from ..errors import ConfigurationError
 
 Location: TypeAlias = str | os.PathLike[str]
+"""A path. A cluster can also be a `quarry://` URL."""
 
 _FLAGS = {"true": True, "1": True, "false": False, "0": False}
 

@@ -29,6 +29,7 @@ class JobStats:
     """The finished jobs of one kind."""
 
     jobs: int
+    """Their number."""
     errors: int
     """The jobs with an error."""
     blocks: int
@@ -46,8 +47,11 @@ class BlockStats:
     """The counters of a block client. Its hit rate is `lookups.succeeded / lookups.blocks`."""
 
     lookups: JobStats
+    """The jobs of `BlockClient.lookup`."""
     loads: JobStats
+    """The jobs of `BlockClient.load`."""
     stores: JobStats
+    """The jobs of `BlockClient.store`."""
     limited: int
     """Jobs that were cut short because too much of the cache was locked."""
     connection: Stats | None

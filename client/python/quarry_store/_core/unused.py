@@ -10,6 +10,7 @@ from typing import Literal, TypeAlias
 from .logs import log_aside
 
 UnusedCause: TypeAlias = Literal["no_room", "late", "load_failed", "gap", "declined", "aborted"]
+"""Why an engine did not use a hit. See docs/reference/blocks.md#unused-hits."""
 
 # The other causes occur in a healthy server, and its operator can do nothing about them.
 _ADVICE: dict[UnusedCause, str] = {

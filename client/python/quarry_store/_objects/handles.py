@@ -60,10 +60,14 @@ def create_objects(
 class _Base(Handle[_native.Objects]):
     def __init__(self, native: _native.Objects, link: Link) -> None:
         super().__init__(native, link)
-        self.name = native.name
-        self.origin = native.origin
-        self.copies = native.copies
-        self.overwrite = native.overwrite
+        self.name: str = native.name
+        """The namespace's name."""
+        self.origin: str | None = native.origin
+        """The URL of the store to which it uploads, if it has one."""
+        self.copies: int = native.copies
+        """The number of copies that an object has by default."""
+        self.overwrite: bool = native.overwrite
+        """Whether a put could replace an object when this handle was opened."""
 
     def _reopen(self, client: _native.Client) -> _native.Objects:
         return client.objects(self.name, None).wait()
@@ -102,7 +106,8 @@ class _Base(Handle[_native.Objects]):
 def put(self: _Base, key: Key, data: Data | _Readable, **options: Unpack[PutOptions]) -> Steps[ObjectStat]:
     """Stores bytes, an array, a tensor or the rest of a binary file.
 
-    An existing key raises `AlreadyExistsError`, unless the namespace has the option `overwrite`.
+    An existing key raises `AlreadyExistsError`, unless the namespace has the option `overwrite`. A put that finds no
+    room raises `NoSpaceError`. After an `UploadError` of `wait_for_origin`, the cluster still has the object.
 
     Options, whose defaults are the namespace's:
         copies: 1 to 3.
@@ -176,7 +181,10 @@ def _descriptor(file: int | _File | Location, cleanup: ExitStack) -> int:
 def get(
     self: _Base, key: Key, start: int = 0, end: int | None = None, *, timeout: float | None = None
 ) -> Steps[bytes | None]:
-    """Returns the object's bytes from `start` up to `end` or its own end, or `None` if the key does not exist."""
+    """Returns the object's bytes from `start` up to `end` or its own end, or `None` if the key does not exist.
+
+    As in a slice, the byte at `end` is left out. A negative or reversed range raises `InvalidArgumentError`.
+    """
     return (yield from self._read(key, timeout, lambda opened: opened.read(opened.clip(start, end))))
 
 
@@ -204,7 +212,8 @@ def named_by(self: _Base, key: Key, *, timeout: float | None = None) -> Steps[li
 def persist(self: _Base, keys: Key | Iterable[Key], timeout: float = UPLOAD_TIMEOUT) -> Steps[list[ObjectStat]]:
     """Starts the uploads that wait or have failed, and waits up to `timeout` seconds until the origin has the objects.
 
-    Items fail independently, with `BatchError`. Uploads continue after the timeout.
+    Items fail independently, with `BatchError`, even for a single key. Among its errors, `UploadTimeoutError` means
+    that the upload continues, and any other `UploadError` that it has failed or is ruled out.
     """
     keys = [keys] if isinstance(keys, str | bytes) else key_list(keys)
     results = yield from step(self._native.persist(keys, timeout))
@@ -326,7 +335,10 @@ def listed_key(stat: ObjectStat) -> str:
 
 
 class Objects(_Base):
-    """A namespace of objects. Threads may share it. A `timeout` bounds each step of a transfer, in seconds."""
+    """A namespace of objects, from `Client.objects`. Threads may share it.
+
+    A key is a relative path, such as `run/step-1/weights`. A `timeout` bounds each step of a transfer, in seconds.
+    """
 
     put = blocking(put)
     put_file = blocking(put_file)

@@ -19,8 +19,11 @@ from .options import PutOptions, Seconds, Terms
 
 class _PartFields(NamedTuple):
     number: int
+    """Its place in the object, 1 to 10,000."""
     size: int
+    """Its length in bytes."""
     crc32c: int
+    """The CRC-32C of its bytes."""
 
 
 class Part(_PartFields):
@@ -31,6 +34,7 @@ class Part(_PartFields):
     """
 
     attempt: int | None = None
+    """Identifies the `Multipart.put_part` that stored it."""
 
 
 def _part(number: int, size: int, crc32c: int, attempt: int | None) -> Part:
@@ -43,11 +47,17 @@ class MultipartStat(NamedTuple):
     """An open multipart upload. `Objects.multipart(key, version)` continues it."""
 
     key: str
+    """The key of the future object."""
     version: str
+    """Tells it from other uploads of the key."""
     began: datetime
+    """When it began, in UTC."""
     parts: int
+    """The number of recorded parts."""
     size: int
+    """The bytes of those parts."""
     expires_in: float
+    """The seconds until it expires, unless another part begins or ends."""
 
 
 def begin(objects: Handle[_native.Objects], key: Key, options: PutOptions) -> Steps[tuple[str, str]]:
@@ -73,8 +83,10 @@ def list_multiparts(
 class _Base:
     def __init__(self, objects: Handle[_native.Objects], key: Key, version: str) -> None:
         self._objects = objects
-        self.key = key
-        self.version = version
+        self.key: Key = key
+        """The key of the future object."""
+        self.version: str = version
+        """Tells it from other uploads of the key."""
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.key!r}, version={self.version!r}>"
@@ -116,7 +128,10 @@ def abort(self: _Base, *, timeout: float | None = None) -> Steps[bool]:
 
 
 class Multipart(_Base):
-    """A multipart upload. It can be pickled. Once it has ended, its calls raise `ObjectNotFoundError`."""
+    """The upload of `Objects.begin_multipart`. It can be pickled.
+
+    Once it has ended, its calls raise `ObjectNotFoundError`.
+    """
 
     put_part = blocking(put_part)
     parts = blocking(parts)

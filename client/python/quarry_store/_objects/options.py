@@ -7,13 +7,15 @@ client reads them: `hold` for `ttl`, and `least` for `min_copies`.
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Any, Literal, TypeAlias, TypedDict
+from typing import Any, Literal, SupportsFloat, SupportsIndex, TypeAlias, TypedDict
 
 from .._object_stat import ObjectStat
 from ..errors import InvalidArgumentError
 
 Seconds: TypeAlias = float | timedelta
+"""A duration."""
 Upload: TypeAlias = Literal["auto", "manual", "never"]
+"""When an object is uploaded: at once, after `Objects.persist`, or never."""
 Named: TypeAlias = ObjectStat | tuple[str | bytes, str | None]
 """An object that a marker names: its stat, or its key and version."""
 
@@ -22,7 +24,7 @@ UPLOAD_TIMEOUT = 3600.0
 
 
 class ObjectsOptions(TypedDict, total=False):
-    """The settings of `create_objects`."""
+    """The settings of `Client.create_objects`."""
 
     origin: str | None
     copies: int
@@ -39,7 +41,7 @@ class ObjectsOptions(TypedDict, total=False):
 
 
 class NamespaceChange(TypedDict, total=False):
-    """The settings of `set_namespace`. `None` removes a limit."""
+    """The settings of `Client.set_namespace`. `None` removes a limit."""
 
     quota_bytes: int | None
     upload: Upload
@@ -52,7 +54,7 @@ class NamespaceChange(TypedDict, total=False):
 
 
 class PutOptions(TypedDict, total=False):
-    """The keyword arguments of `put`, `put_file` and `create`."""
+    """The keyword arguments of `Objects.put`, and of the other calls that store an object."""
 
     copies: int | None
     upload: Upload | None
@@ -137,16 +139,18 @@ def ttl_of(ttl: Seconds | None, hold: Seconds | None) -> Seconds | None:
     """Accepts either name of the setting."""
     if ttl is not None and hold is not None:
         raise TypeError("hold is another name for ttl: pass only one")
-    if isinstance(ttl, str):
-        raise TypeError(f"ttl must be a number of seconds or a timedelta, found {ttl!r}")
-    return hold if ttl is None else ttl
+    name, given = ("hold", hold) if ttl is None else ("ttl", ttl)
+    # The native module would also refuse it, but under the name of its own field.
+    if given is not None and not isinstance(given, (int, float, timedelta, SupportsFloat, SupportsIndex)):
+        raise TypeError(f"{name} must be a number of seconds or a timedelta, found {given!r}")
+    return given
 
 
 def min_copies_of(min_copies: int | None, least: int | None) -> int | None:
     """Accepts either name of the setting."""
     if min_copies is not None and least is not None:
         raise TypeError("least is another name for min_copies: pass only one")
-    if min_copies is not None and min_copies not in (1, 2, 3):
+    if min_copies is not None and (isinstance(min_copies, float) or min_copies not in (1, 2, 3)):
         raise InvalidArgumentError(f"min_copies must be 1 to 3, found {min_copies!r}")
     return least if min_copies is None else min_copies
 

@@ -151,7 +151,11 @@ class _Raw(io.RawIOBase):
 
 
 class ObjectReader(io.BufferedReader):
-    """A seekable, read-only binary file. It keeps up to 32 MiB of the object."""
+    """A seekable, read-only binary file. It keeps up to 32 MiB of the object.
+
+    `Objects.open` returns one. It has the methods of `io.BufferedReader`, and never mixes two versions: a read may
+    raise `ConflictError` once the object has been replaced.
+    """
 
     stat: ObjectStat
     """The object's metadata when it was opened."""

@@ -25,6 +25,7 @@ class Checkpoint:
     """The folder of one step."""
 
     step: int
+    """The number in the folder's name."""
     key: str
     """The folder, without a slash at its end."""
     state: Literal["complete", "incomplete", "broken", "unavailable"]
@@ -41,8 +42,10 @@ class Checkpoint:
 
 class _Base:
     def __init__(self, objects: Objects | AsyncObjects, prefix: str = "") -> None:
-        self.objects = objects
-        self.prefix = prefix.removesuffix("/")
+        self.objects: Objects | AsyncObjects = objects
+        """The run's namespace."""
+        self.prefix: str = prefix.removesuffix("/")
+        """The run's folder, without a slash at its end."""
         # An invalid prefix should fail now.
         self._open(Terms())
 
@@ -123,7 +126,7 @@ def keep_last(
     """Deletes all but the `n` newest complete checkpoints, here and in the origin. Returns the deleted steps.
 
     These stay too: the `n` that were saved last, the newest uploaded one, up to two newer ones that are being uploaded,
-    the newest one without a hold, and the milestones. Those are the multiples of `keep_every`, none if it is 0, and by
+    the newest one without a TTL, and the milestones. Those are the multiples of `keep_every`, none if it is 0, and by
     default the steps that `persist_every` uploaded.
 
     The leftovers of a failed save go once a later step is complete and nothing has been written to them for `grace`, an
@@ -195,6 +198,11 @@ class Run(_Base):
 
     A checkpoint is complete if its folder has `.metadata` and every part that it names can be read. A run keeps no
     state, and can be pickled.
+
+    Options of several methods:
+        dry_run: reports what would be deleted, and deletes nothing.
+        include_origin_only: also deletes the checkpoints that only the origin has.
+        cluster_only: ignores what only the origin has.
     """
 
     latest = blocking(latest)

@@ -84,7 +84,10 @@ class _Base:
 
 
 class ObjectWriter(_Base, io.BufferedIOBase):
-    """A write-only binary file. Its `with` block publishes the object, or discards it on an exception."""
+    """A write-only binary file. Its `with` block publishes the object, or discards it on an exception.
+
+    `Objects.create` returns one. A failed write or garbage collection also discards the object.
+    """
 
     def __init__(self, put: Put) -> None:
         self._put = put
@@ -105,9 +108,11 @@ class ObjectWriter(_Base, io.BufferedIOBase):
 
     @property
     def closed(self) -> bool:
+        """Whether the put is published, aborted or has failed. A write then raises `ClosedError`."""
         return self._put.state != "open"
 
     def writable(self) -> bool:
+        """Returns `True`."""
         return True
 
     def flush(self) -> None:

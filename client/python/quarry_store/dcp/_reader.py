@@ -29,6 +29,8 @@ from ._storage import FolderStorage, finished
 class QuarryReader(FolderStorage, StorageReader):
     """Loads a step or a `Checkpoint` of a `Run`, or a folder of `Objects`, from the cluster or else from the origin.
 
+    Pass it to `dcp.load` as `storage_reader`. `name` is the step or `Checkpoint`, or the folder's key.
+
     `timeout` bounds each step of a transfer, in seconds. As with torch's own reader, a checkpoint can run any code.
     """
 

@@ -15,6 +15,7 @@ class FolderStorage:
 
     @property
     def checkpoint_id(self) -> str:
+        """The `quarry://` URL of the checkpoint's folder."""
         return self._folder.url
 
     @classmethod

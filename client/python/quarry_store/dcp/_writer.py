@@ -38,6 +38,8 @@ _ARCHIVE_BYTES = 2 << 10
 class QuarryWriter(FolderStorage, StorageWriter):
     """Saves a step of a `Run`, or a folder of `Objects`. A folder that has a checkpoint is refused.
 
+    Pass it to `dcp.save` or `dcp.async_save` as `storage_writer`. `name` is the step, or the folder's key.
+
     The save returns when the cluster has fsynced it. The upload follows, with `.metadata` last.
 
     Options:
