@@ -20,7 +20,7 @@ use std::{
 };
 
 /// Maximum number of regions per node.
-const REGIONS_MAX: usize = 64;
+const REGIONS_MAX: usize = 256;
 /// Shortest and longest time between heartbeats.
 const HEARTBEAT_MIN: Duration = Duration::from_millis(10);
 const HEARTBEAT_MAX: Duration = Duration::from_secs(60);
@@ -179,7 +179,7 @@ impl DataNodeConfig {
             }
         }
         if self.region_bytes.is_empty() || self.region_bytes.len() > REGIONS_MAX {
-            return invalid("region_bytes", "1 to 64 regions", format!("{}", self.region_bytes.len()));
+            return invalid("region_bytes", "1 to 256 regions", format!("{}", self.region_bytes.len()));
         }
         for bytes in &self.region_bytes {
             let unit = if *bytes >= REGION_BYTES_FULL { EXTENT_BYTES } else { REGION_BYTES_MIN };

@@ -250,7 +250,7 @@ impl Default for DataMembershipSection {
 #[serde(deny_unknown_fields)]
 pub struct MemorySection {
     /// Its memory, such as `"256GiB"`, or the size of each region, such as `["16GiB", "8GiB"]`. A size above 16 GiB is
-    /// rounded down to a multiple of 64 MiB, and divided into regions. A node has at most 64 regions.
+    /// rounded down to a multiple of 64 MiB, and divided into regions. A node has at most 256 regions.
     #[serde(deserialize_with = "super::units::regions")]
     pub region_bytes: Vec<u64>,
     /// Prefaults all memory at startup, which avoids later page faults and exposes a shortage immediately.

@@ -448,7 +448,7 @@ fn regions_lanes_and_heartbeats_outside_the_limits_are_refused() {
         assert_eq!(config.memory.region_bytes, [1 << 20, 2 << 20]);
         for (size, regions) in [
             ("1048576", vec![1 << 20]),
-            ("1TiB", vec![16 << 30; 64]),
+            ("1.5TiB", vec![16 << 30; 96]),
             ("[24GiB, 1.5GiB]", vec![16 << 30, 8 << 30, 1536 << 20]),
             ("16.51GiB", vec![(15 << 30) + (512 << 20), 1 << 30]),
         ] {

@@ -16,7 +16,7 @@ use std::{path::Path, time::Duration};
 /// Upper bound of a meta node's timing settings. Anything near a day is a mistake.
 const SPAN_MS_MAX: u64 = 24 * 60 * 60 * 1_000;
 /// Maximum number of regions per data node.
-pub(super) const REGIONS_MAX: usize = 64;
+pub(super) const REGIONS_MAX: usize = 256;
 /// Bounds of the read key rotation interval.
 const ROTATE_EVERY_MIN: Duration = Duration::from_secs(1);
 const ROTATE_EVERY_MAX: Duration = Duration::from_secs(366 * 24 * 3600);
