@@ -1,5 +1,5 @@
 //! A forgotten data node stops, even if most meta nodes in its cluster file no longer exist.
-//! The health check names it if it is started again.
+//! The health check names it if it is started again, and likewise a node that returns with another size of memory.
 
 use quarry_tests::{Member, Signal, TestCluster, soon, tools, wait::TIMEOUT};
 
@@ -39,4 +39,27 @@ async fn a_forgotten_data_node_stops_after_a_recovery_from_a_lost_quorum() {
     cluster.restart(node).unwrap();
     assert_eq!(exit_code(&mut cluster, node).await, Some(4));
     assert!(health(&cluster).await.contains("tried to join under a retired number"));
+}
+
+#[tokio::test]
+async fn a_resized_data_node_is_named_and_serves_again_with_its_old_size() {
+    let mut cluster = TestCluster::start_small(1, 16 << 20).await;
+    let node = Member::Data(101);
+    let restart_with = async |cluster: &mut TestCluster, sizes: &str| {
+        cluster.kill(node, Signal::TERM).await.unwrap();
+        cluster.configure(node, "memory.region_bytes", sizes).unwrap();
+        cluster.restart(node).unwrap();
+    };
+    let free_bytes = async |cluster: &TestCluster| {
+        cluster.raft_admin(&["node", "list"]).await.expect_success()["data_nodes"][0]["free_bytes"].as_u64().unwrap()
+    };
+
+    restart_with(&mut cluster, r#"["32MiB"]"#).await;
+    let cause = "memory.region_bytes has changed";
+    soon("health names the cause", async || health(&cluster).await.find(cause)).await;
+    soon("the log names it", async || std::fs::read_to_string(cluster.log_file(node)).unwrap().find(cause)).await;
+    assert_eq!(free_bytes(&cluster).await, 0);
+
+    restart_with(&mut cluster, r#"["16MiB", "16MiB"]"#).await;
+    soon("both regions are free", async || (free_bytes(&cluster).await == 32 << 20).then_some(())).await;
 }

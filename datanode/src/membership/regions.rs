@@ -178,7 +178,7 @@ impl Registrar {
         };
         let metas = self.cluster.metas();
         let call = metas.call_leader(DIRECTORY, rpc::register_region(&request), Instant::now() + CALL_TIMEOUT);
-        let reply = call.await.map_err(|error| error.to_string())?;
+        let reply = call.await.map_err(|error| explain(&error))?;
         let cluster = self.cluster.view().cluster();
         if reply.cluster != cluster.0.as_slice() {
             return Err(format!(
@@ -218,6 +218,19 @@ impl Registrar {
             }
         }
     }
+}
+
+/// Describes a failed registration. The configuration admits only valid lengths, so a refused one has changed.
+fn explain(error: &LeaderCallError) -> String {
+    if let LeaderCallError::Refused { refusal: refusal @ Refusal::Malformed(malformed), .. } = error
+        && malformed.field == "length"
+    {
+        return format!(
+            "memory.region_bytes has changed since this node joined the cluster: {refusal}. Restore the earlier sizes, \
+             and list a further one to add memory; to resize it, replace the node"
+        );
+    }
+    error.to_string()
 }
 
 enum RecordResult {

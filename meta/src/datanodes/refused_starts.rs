@@ -1,6 +1,7 @@
-//! Remembers the data nodes that were started under a decommissioned or forgotten number, for the health check.
+//! Remembers the data nodes that were started under a decommissioned or forgotten number, or with a region of
+//! another size, for the health check.
 //!
-//! Such a node never becomes ready, and the directory does not miss it. A process that was already running when its
+//! Such a node never becomes ready, and the directory does not say why. A process that was already running when its
 //! number was given up does not count, because that is a normal step in retiring a node.
 
 use parking_lot::Mutex;
@@ -15,8 +16,8 @@ use tokio::time::Instant;
 
 /// A forgotten node exits, and Kubernetes waits up to five minutes before it starts the node again.
 const FORGOTTEN_KEPT: Duration = Duration::from_secs(330);
-/// A decommissioned node keeps running, and tries again every two seconds.
-const DECOMMISSIONED_KEPT: Duration = Duration::from_secs(10);
+/// A decommissioned or resized node keeps running, and tries again every two seconds.
+const RETRYING_KEPT: Duration = Duration::from_secs(10);
 
 struct Attempt {
     address: String,
@@ -24,7 +25,7 @@ struct Attempt {
     kept: Duration,
 }
 
-/// The latest attempt to register under each such number.
+/// The latest attempt of each such node to register.
 #[derive(Default)]
 pub(crate) struct RefusedStarts(Mutex<BTreeMap<NodeId, Attempt>>);
 
@@ -34,13 +35,18 @@ impl RefusedStarts {
         let kept = if directory.is_retired(node) {
             FORGOTTEN_KEPT
         } else if directory.has_standing(node, Standing::Decommissioned) {
-            DECOMMISSIONED_KEPT
+            RETRYING_KEPT
         } else {
             return;
         };
         if address.len() <= NODE_ADDRESS_BYTES_MAX {
             self.0.lock().insert(node, Attempt { address: address.to_owned(), at, kept });
         }
+    }
+
+    /// Records that the directory has accepted the node's `address`, but refused the new size of a region.
+    pub(crate) fn record_resized(&self, node: NodeId, address: String, at: Instant) {
+        self.0.lock().insert(node, Attempt { address, at, kept: RETRYING_KEPT });
     }
 
     pub(crate) fn status(&self, now: Instant) -> Vec<v1::RefusedStart> {

@@ -104,7 +104,7 @@ impl RegistryService {
         }
         let _registering = self.liveness.registering(node);
         let admit = DirectoryCommand::AdmitCertificate(certificate.clone());
-        let announce = DirectoryCommand::AnnounceNode { node, address: request.address };
+        let announce = DirectoryCommand::AnnounceNode { node, address: request.address.clone() };
         let label = DirectoryCommand::LabelNode { node, labels: Labels { host: request.host, zone: request.zone } };
         let register = DirectoryCommand::RegisterRegion { node, index, bytes, life: boot_id };
         // Submit together and in order, so that the commands share an entry.
@@ -124,7 +124,12 @@ impl RegistryService {
         }
         let incarnation = match registered?.outcome {
             DirectoryOutcome::Region(Ok(incarnation)) => incarnation,
-            DirectoryOutcome::Region(Err(refusal)) => return Err(region_refused(refusal, region, None)),
+            DirectoryOutcome::Region(Err(refusal)) => {
+                if matches!(refusal, RegionRefusal::LengthChanged { .. }) {
+                    self.liveness.refused_starts.record_resized(node, request.address, Instant::now());
+                }
+                return Err(region_refused(refusal, region, None));
+            }
             other => return Err(unexpected_outcome(&other)),
         };
         missing_disks.registered(node);
@@ -286,8 +291,7 @@ fn region_refused(refusal: RegionRefusal, region: RegionId, named: Option<Incarn
             Refusal::malformed("length", format_args!("{range}, a multiple of {step} at that size"), found)
         }
         RegionRefusal::LengthChanged { expected, found, .. } => {
-            let expected = format_args!("{expected} as registered (a region of another length takes another index)");
-            Refusal::malformed("length", expected, found)
+            Refusal::malformed("length", format_args!("{expected} bytes as registered"), found)
         }
         RegionRefusal::StaleIncarnation { expected, found, .. } => Refusal::StaleIncarnation(v1::StaleIncarnation {
             region: Some(region.into()),

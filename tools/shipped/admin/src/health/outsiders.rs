@@ -1,6 +1,6 @@
 //! Diagnoses nodes that run but take no part in the cluster, and suggests a fix.
 
-use quarry_proto::v1::{RefusedStart, StatusReply};
+use quarry_proto::v1::{RefusedStart, Standing, StatusReply};
 use quarry_wire::ids::NodeId;
 
 const NEW_NUMBER: &str = "stop it, or give it a new number and an empty data folder \
@@ -37,16 +37,24 @@ pub fn outsider_advice(reply: &StatusReply, replies: &[&StatusReply]) -> Option<
     })
 }
 
-/// Describes the data nodes that were started under a number that the cluster has given up, unless a live node has
-/// taken their address since. Earlier leaders of the `directory` may have seen the latest attempt.
+/// Describes the data nodes that were started with resized memory or under a retired number, unless another live node
+/// has taken their address since. Earlier leaders of the `directory` may have seen the latest attempt.
 pub(super) fn refused_starts(directory: &StatusReply, replies: &[&StatusReply]) -> Vec<String> {
     let mut starts: Vec<&RefusedStart> = replies.iter().flat_map(|reply| &reply.refused_starts).collect();
     starts.sort_by_key(|start| (start.node, start.age_ms));
     starts.dedup_by_key(|start| start.node);
-    starts.retain(|start| !directory.data_nodes.iter().any(|node| node.alive && node.address == start.address));
+    let nodes = &directory.data_nodes;
+    starts.retain(|start| !nodes.iter().any(|it| it.alive && it.node != start.node && it.address == start.address));
 
     let describe = |RefusedStart { node, address, age_ms }: &RefusedStart| {
         let age = age_ms / 1_000;
+        // A number that is still in use is reported only for the size of a region.
+        if nodes.iter().any(|it| it.node == *node && it.standing() != Standing::Decommissioned) {
+            return format!(
+                "data node {node} at {address} was refused {age} s ago, because its memory.region_bytes has changed: \
+                 restore the size that its log names, or replace the node"
+            );
+        }
         format!("data node {node} at {address} tried to join under a retired number {age} s ago: {NEW_NUMBER}")
     };
     starts.into_iter().map(describe).collect()
@@ -66,6 +74,14 @@ mod tests {
         assert!(found.len() == 1 && found[0].contains("4 s ago"), "{found:?}");
         leader.data_nodes[0].address = "pod-2:7500".to_owned();
         assert!(refused_starts(&leader, &[&earlier, &leader]).is_empty());
+    }
+
+    #[test]
+    fn a_resized_node_is_reported_even_if_its_other_regions_serve() {
+        let mut leader = reply(1, "leader", 3, 1);
+        let node = leader.data_nodes[0].clone();
+        leader.refused_starts = vec![RefusedStart { node: node.node, address: node.address, age_ms: 0 }];
+        assert!(node.alive && refused_starts(&leader, &[&leader])[0].contains("memory.region_bytes has changed"));
     }
 
     #[test]

@@ -23,7 +23,7 @@ pub(crate) enum ClusterCommand {
 #[derive(Args, Debug)]
 pub(crate) struct FilesArgs {
     /// The list of hosts: a TOML file with a table of nodes, such as meta-1 = "192.0.2.1".
-    #[arg(value_name = "LIST", required_unless_present = "kubernetes", conflicts_with = "PodArgs")]
+    #[arg(value_name = "LIST", required_unless_present = "PodArgs", conflicts_with = "kubernetes")]
     pub(crate) list: Option<PathBuf>,
     /// The folder of the cluster's files; by default, cluster beside the list, or else in the working directory.
     #[arg(long, value_name = "DIR")]
@@ -67,6 +67,20 @@ pub(crate) struct PodArgs {
     /// Give a pod that has lost its volume a new node number and new keys; may be repeated.
     #[arg(long, value_name = "POD")]
     pub(crate) replace: Vec<String>,
+}
+
+impl PodArgs {
+    /// The first given option that needs `--kubernetes`.
+    pub(crate) fn first_option(&self) -> Option<&'static str> {
+        let options = [
+            ("--meta-nodes", self.meta_nodes.is_some()),
+            ("--data-nodes", self.data_nodes.is_some()),
+            ("--shards", self.shards.is_some()),
+            ("--client-namespace", !self.client_namespaces.is_empty()),
+            ("--replace", !self.replace.is_empty()),
+        ];
+        options.into_iter().find(|(_, is_given)| *is_given).map(|(name, _)| name)
+    }
 }
 
 #[derive(Args, Debug)]

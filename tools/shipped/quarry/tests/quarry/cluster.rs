@@ -92,6 +92,15 @@ fn the_same_list_adds_a_node_and_renews_credentials_and_changes_nothing_else() {
 }
 
 #[test]
+fn an_update_warns_of_resized_memory_but_not_of_added_memory() {
+    let dir = tempfile::tempdir().unwrap();
+    changed_by(dir.path(), LIST, &[]);
+    let warnings = |sizes| text(&make(dir.path(), &LIST.replace("67108864", sizes), &["--update", "--dry-run"]).stderr);
+    assert!(warnings("'1GiB'").contains("data-101/config.toml: memory.region_bytes changes a region from 64"));
+    assert_eq!(warnings("'64MiB', '1GiB'"), "");
+}
+
+#[test]
 fn a_mistake_in_the_list_is_named_before_anything_is_written() {
     let dir = tempfile::tempdir().unwrap();
     for (line, cause) in [
@@ -116,7 +125,7 @@ fn a_mistake_in_the_list_is_named_before_anything_is_written() {
         ("node-7 = '192.0.2.9'", "meta-NUMBER or data-NUMBER"),
         ("data-102 = { host = '192.0.2.9' }", "address ="),
         ("data-102 = { address = '192.0.2.9', journal.sise = 1 }", "data-102: unknown key journal.sise"),
-        ("data-102 = { address = '192.0.2.9', memory.region_bytes = ['2TiB'] }", "at most 1024 GiB"),
+        ("data-102 = { address = '192.0.2.9', memory.region_bytes = ['5TiB'] }", "at most 4096 GiB"),
         ("data-102 = { address = '192.0.2.9', node.data_dir = '/x' }", "cannot set node.data_dir"),
         ("meta-4 = { address = '192.0.2.9', raft.shards = 2 }", "under [meta]"),
     ] {
@@ -131,7 +140,7 @@ fn a_list_that_may_be_meant_is_accepted_with_a_warning() {
     let dir = tempfile::tempdir().unwrap();
     let warnings = |shared: &str, second: &str| {
         let list = format!(
-            "[data]\nmemory.region_bytes = '256GiB'\njournal.size = '1.5TiB'\n{shared}\n\
+            "[data]\nmemory.region_bytes = '1.5TiB'\njournal.size = '1.5TiB'\n{shared}\n\
              [nodes]\nmeta-1 = 'a'\ndata-101 = '192.0.2.1'\ndata-102 = {{ address = '192.0.2.2', {second}"
         );
         let output = make(dir.path(), &list, &["--dry-run"]);

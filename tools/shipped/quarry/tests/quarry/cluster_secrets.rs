@@ -105,7 +105,9 @@ fn a_mistaken_command_writes_nothing() {
     assert_refused(dir, "--kubernetes --data-nodes 4", "holds no cluster");
     assert_refused(dir, "--kubernetes quarry --renew", "holds no cluster");
     assert_refused(dir, "--kubernetes Quarry", "lower-case");
-    assert_refused(dir, "hosts.toml --data-nodes 4", "cannot be used with");
+    assert_refused(dir, "hosts.toml --kubernetes", "cannot be used with");
+    assert_refused(dir, "hosts.toml --data-nodes 4", "--data-nodes works only with --kubernetes");
+    assert_refused(dir, "--replace quarry-meta-0", "--replace works only with --kubernetes");
 
     run(dir, "cluster files --kubernetes quarry");
     assert_refused(dir, "--kubernetes other", "has the namespace quarry");

@@ -39,9 +39,12 @@ pub(super) async fn list(target: &ClusterArgs, format: Format) -> Result<ExitCod
     let sum = |node: u64, of: fn(&v1::SpaceStatus) -> u64| -> u64 {
         space.iter().filter(|row| row.region.is_some_and(|region| region.node == node)).map(|row| of(row)).sum()
     };
-    let bytes = |node: u64| {
+    let bytes = |status: &v1::DataNodeStatus| {
+        let node = status.node;
+        // The directory keeps the regions of a dead or decommissioned node, but no value can go there.
+        let offers_memory = status.alive && status.standing() != v1::Standing::Decommissioned;
         [
-            sum(node, |row| row.free_bytes),
+            if offers_memory { sum(node, |row| row.free_bytes) } else { 0 },
             sum(node, |row| row.granted_bytes),
             sum(node, |row| row.committed_bytes),
             sum(node, |row| row.resting_bytes),
@@ -50,7 +53,7 @@ pub(super) async fn list(target: &ClusterArgs, format: Format) -> Result<ExitCod
     line(match format {
         Format::Json => {
             let row = |it: &v1::DataNodeStatus| {
-                let [free, granted, committed, quarantined] = bytes(it.node);
+                let [free, granted, committed, quarantined] = bytes(it);
                 json!({ "node": it.node, "address": it.address, "state": state(it, late_after_ms), "silent_ms": it.silent_ms,
                     "host": it.host, "zone": it.zone,
                     "regions": it.regions.len(), "free_bytes": free, "granted_bytes": granted,
@@ -87,7 +90,7 @@ pub(super) async fn list(target: &ClusterArgs, format: Format) -> Result<ExitCod
                     format!("{} ms", it.silent_ms),
                     it.regions.len().to_string(),
                 ];
-                row.extend(bytes(it.node).map(|bytes| format!("{} MiB", bytes >> 20)));
+                row.extend(bytes(it).map(|bytes| format!("{} MiB", bytes >> 20)));
                 row.push(it.journal.as_ref().map(durable::journal_text).unwrap_or_default());
                 row.extend(it.disk.as_ref().map(disk_tier::text));
                 shown.add_row(row);

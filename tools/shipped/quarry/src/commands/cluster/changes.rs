@@ -1,7 +1,11 @@
 //! Collects the changes that `quarry cluster files` or `install` intends, and then shows or applies them. A mistake or
 //! a dry run therefore writes nothing.
 
-use super::systemd::{self, USER};
+use super::{
+    node::CONFIG_FILE,
+    resize,
+    systemd::{self, USER},
+};
 use quarry_crashsafe as crashsafe;
 use quarry_tools_common::{
     exit::{Failure, Format},
@@ -81,6 +85,9 @@ impl Changes {
             if let IfDifferent::Keep(advice) = rule {
                 self.warn(format!("{} differs and stays as it is; {advice}", path.display()));
                 return Ok(false);
+            }
+            if path.ends_with(CONFIG_FILE) {
+                self.warnings.extend(resize::warning(path, found, text));
             }
         }
         let exists = found.is_some();
