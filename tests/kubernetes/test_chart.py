@@ -50,12 +50,26 @@ class TestTrial:
             ("datanode.replicas=4", "keys for 3 pods"),
             ("namespaces.runs.class=objects", "origin.folderClaim"),
             ("meta.shards=2", "must be 1"),
-            ("encryption.enabled=true", "needs the Secret"),
+            ("encryption.enabled=true", "needs the Secret quarry-master-key"),
+            ("gateway.enabled=true", "needs the Secret quarry-gateway"),
         ],
     )
     def test_a_value_that_cannot_work_is_refused(self, value: str, refusal: str) -> None:
         with pytest.raises(CommandError, match=refusal):
             sh(f"{HELM_UPGRADE} --dry-run=server --set {value}")
+
+    def test_another_namespace_than_that_of_the_secrets_is_refused(self) -> None:
+        with pytest.raises(CommandError, match="pass -n quarry"):
+            sh("helm install quarry deploy/helm/quarry -f cluster/values.yaml --dry-run=server")
+
+    def test_the_job_of_a_failed_upgrade_has_a_deadline_and_goes_with_a_rollback(self) -> None:
+        with pytest.raises(CommandError, match="UPGRADE FAILED"):
+            sh(f"{HELM_UPGRADE} --wait --wait-for-jobs --timeout 5s --set admin.nodeSelector.pool=missing")
+        (stuck,) = (job for job in get("jobs")["items"] if "nodeSelector" in job["spec"]["template"]["spec"])
+        assert {"activeDeadlineSeconds", "ttlSecondsAfterFinished"} <= stuck["spec"].keys()
+
+        sh("helm rollback quarry -n quarry --wait")
+        assert stuck["metadata"]["name"] not in sh("kubectl -n quarry get jobs")
 
     def test_three_meta_nodes_become_five(self) -> None:
         REFERENCE.follow("Change the number of meta nodes")
@@ -103,7 +117,7 @@ class TestUpkeep:
     def test_a_lost_claim_of_a_meta_node_is_reported_and_replaced(self, load: Load) -> None:
         with load.undisturbed():
             lose_claim("quarry-meta-0", load.admin)
-            GUIDE.follow("Replace a meta node's claim")
+            REFERENCE.follow("Replace a meta node's claim")
         assert load.admin.voters() == {2, 3, 4}
 
     def test_a_lost_claim_of_a_data_node_is_reported_and_replaced(self, load: Load) -> None:
@@ -111,7 +125,7 @@ class TestUpkeep:
             # A node whose journal was empty would have lost nothing.
             load.durable.put("everywhere", b"value", copies=3)
             lose_claim("quarry-datanode-0", load.admin)
-            GUIDE.follow("Replace a data node's claim")
+            REFERENCE.follow("Replace a data node's claim")
         assert load.admin.data_nodes()["quarry-datanode-0"]["node"] > 103
 
     def test_a_new_image_reaches_the_meta_nodes_first(self, load: Load) -> None:

@@ -1,13 +1,14 @@
 """The released paths under deploy/kubernetes."""
 
 import os
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 import images
-from commands import REPOSITORY, sh
-from installed import Admin, assert_upgraded_in_order, pods, renewed_in_place
+from commands import REPOSITORY, sh, wait_until
+from installed import Admin, assert_upgraded_in_order, get, pods, renewed_in_place
 from load import NODE_MIB, Load, repeating
 from manual import GUIDE, REFERENCE, copy_deploy, edit
 from policies import CLIENT, assert_only_clients_are_admitted
@@ -55,16 +56,34 @@ class TestDiskTier:
 
 
 class TestExample:
-    def test_a_new_image_applies_and_keeps_the_cache(self) -> None:
+    @pytest.fixture(scope="class")
+    @classmethod
+    def load(cls) -> Iterator[Load]:
         shrink()
         REFERENCE.follow("Install with kustomize")
+        # Scripts that follow the guide of release 0.3.0 wait like this.
+        sh("kubectl -n quarry wait --for=condition=complete job/quarry-bootstrap")
         load = Load(Admin(f"{EXAMPLE}/files"), "client.pem")
+        with load.client:
+            yield load
+
+    def test_a_new_image_applies_and_keeps_the_cache(self, load: Load) -> None:
         set_tag(images.NEXT_VERSION)
-        for folder in ("overlays/example", "overlays/encrypted", "overlays/rdma", "gateway"):
-            sh(f"kubectl -n quarry apply --dry-run=server -k deploy/kubernetes/{folder}")
-        with load.client, load.undisturbed():
+        with load.undisturbed():
             REFERENCE.follow("Upgrade with kustomize")
             assert_upgraded_in_order(images.NEXT)
+
+    def test_a_plain_apply_that_restarts_both_roles_fails_no_call(self, load: Load) -> None:
+        (running,) = {pod["spec"]["containers"][0]["image"] for pod in pods().values()}
+        (other,) = {images.QUARRY, images.NEXT} - {running}
+        set_tag(other.split(":")[1])
+        wait_until("the bootstrap Job is gone", lambda: not get("jobs")["items"])
+        for folder in ("overlays/encrypted", "overlays/rdma", "gateway"):
+            sh(f"kubectl -n quarry apply --dry-run=server -k deploy/kubernetes/{folder}")
+
+        with load.undisturbed():
+            sh(f"kubectl apply -k {EXAMPLE}; kubectl -n quarry rollout status statefulsets")
+        assert {pod["spec"]["containers"][0]["image"] for pod in pods().values()} == {other}
 
 
 @pytest.mark.skipif(not os.environ["TEST_RELEASED_BINARIES"], reason="needs --released")

@@ -1,5 +1,5 @@
 # The guide is docs/operate/kubernetes.md. `quarry cluster files --kubernetes` makes the Secrets, and a file of values
-# with the numbers of nodes and shards and the clients' namespaces. Sizes are written like 512MiB, 16Gi or 1.5TiB.
+# with the numbers of nodes and shards and the Kubernetes namespaces. Sizes are written like 512MiB, 16Gi or 1.5TiB.
 
 image:
   repository: localhost/quarry
@@ -18,6 +18,9 @@ trial: false
 # The chart creates the missing ones, and never changes or deletes one. `kv: null` leaves out the default.
 namespaces:
   kv: { copies: 1 }
+
+# The Kubernetes namespace that the Secrets were made for. If it is set, the chart refuses any other.
+clusterNamespace: ""
 
 # The other Kubernetes namespaces whose pods may connect. Such a pod needs the label quarry.io/client: "true".
 clientNamespaces: []
@@ -41,7 +44,7 @@ meta:
 datanode:
   replicas: 3
   cpu: "1"
-  # The memory for values on each node, up to 1TiB. It is rounded down to a multiple of 64 MiB.
+  # The memory for values on each node, up to 4TiB. It is rounded down to a multiple of 64 MiB.
   # An installed size cannot change. To grow, list further sizes after it, such as [1GiB, 15GiB].
   memory: 1GiB
   # What the container gets beyond that. By default 1 GiB, and another for every 64 GiB of values.

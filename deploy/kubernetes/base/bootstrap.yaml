@@ -7,8 +7,8 @@ metadata:
   labels: { app.kubernetes.io/name: quarry, app.kubernetes.io/part-of: quarry, app.kubernetes.io/component: bootstrap }
 spec:
   backoffLimit: 10
-  # A Job cannot be changed, so it must be gone before another image is applied.
-  ttlSecondsAfterFinished: 0
+  # A Job cannot be changed, so it must be gone before another image is applied. The minute is for `kubectl wait`.
+  ttlSecondsAfterFinished: 60
   template:
     metadata:
       labels: { app.kubernetes.io/name: quarry, app.kubernetes.io/part-of: quarry, app.kubernetes.io/component: bootstrap }

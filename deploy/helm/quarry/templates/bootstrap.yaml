@@ -56,8 +56,12 @@ metadata:
 spec:
   backoffLimit: 10
   {{- if .Values.kustomize }}
-  # A Job cannot be changed, so it must be gone before another image is applied.
-  ttlSecondsAfterFinished: 0
+  # A Job cannot be changed, so it must be gone before another image is applied. The minute is for `kubectl wait`.
+  ttlSecondsAfterFinished: 60
+  {{- else if .Release.IsUpgrade }}
+  # Helm loses track of a failed upgrade's Job, so it ends by itself. It must outlast the longest `--wait-for-jobs`.
+  activeDeadlineSeconds: 3600
+  ttlSecondsAfterFinished: 86400
   {{- end }}
   template:
     metadata:

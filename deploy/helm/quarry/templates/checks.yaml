@@ -1,13 +1,19 @@
 {{- /* Refuses the mistakes that the schema cannot see, before anything changes. It renders nothing. */}}
 
+{{- /* The meta nodes' addresses contain the namespace, so even copied Secrets would not work in another. */}}
+{{- $namespace := .Values.clusterNamespace | default .Release.Namespace }}
+{{- if ne $namespace .Release.Namespace }}
+  {{- fail (printf "the cluster's Secrets were made for the namespace %s, not %s: pass -n %s" $namespace .Release.Namespace $namespace) }}
+{{- end }}
+
 {{- if and .Values.rdma.enabled (not (and .Values.rdma.rails .Values.rdma.hostSubnets)) }}
   {{- fail "rdma.enabled needs rdma.rails, which selects the cards, and rdma.hostSubnets, which the meta nodes admit" }}
 {{- end }}
 
 {{- $memory := .Values.datanode.memory }}
 {{- range toStrings $memory }}
-  {{- if or (lt (include "quarry.mib" . | int) 64) (gt (include "quarry.memoryMib" $memory | int) 1048576) }}
-    {{- fail (printf "datanode.memory must be 64MiB to 1TiB, found %s" $memory) }}
+  {{- if or (lt (include "quarry.mib" . | int) 64) (gt (include "quarry.memoryMib" $memory | int) 4194304) }}
+    {{- fail (printf "datanode.memory must be 64MiB to 4TiB, found %s" $memory) }}
   {{- end }}
 {{- end }}
 
@@ -82,6 +88,12 @@
 {{- $shards := regexFind "shards = [0-9]+" $plan | trimPrefix "shards = " | int }}
 {{- if and $shards (ne $shards (int .Values.meta.shards)) }}
   {{- fail (printf "meta.shards must be %d, as in the cluster's bootstrap plan" $shards) }}
+{{- end }}
+
+{{- /* The plan is applied along with the Secrets. Without it, they are yet to come, or lookups find nothing. */}}
+{{- $gateway := .Values.gateway }}
+{{- if and $plan $gateway.enabled (not (lookup "v1" "Secret" .Release.Namespace $gateway.secret)) }}
+  {{- fail (printf "gateway.enabled needs the Secret %s: make cluster/access-keys.toml with `quarry access-key create`, run `quarry cluster files --kubernetes`, and apply its Secrets" $gateway.secret) }}
 {{- end }}
 
 {{- /* Running nodes would stop and not return. A new cluster may wait for a Secret that another tool creates. */}}

@@ -36,9 +36,11 @@ pub(super) fn chart_values(pods: &Pods, shards: u32) -> String {
         "# quarry cluster files rewrites this file. Keep your own values in another.\n\
          meta: {{ replicas: {}, shards: {shards} }}\n\
          datanode: {{ replicas: {} }}\n\
+         clusterNamespace: {}\n\
          clientNamespaces: {}\n",
         pods.of(PodSet::Meta).len(),
         pods.of(PodSet::Data).len(),
+        json!(pods.namespace),
         json!(pods.client_namespaces)
     )
 }
