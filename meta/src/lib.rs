@@ -64,7 +64,7 @@ pub use error::MetaError;
 pub use members::{exclusion::old_generation_advice, marks::lost_folder_advice};
 pub use metrics::describe_metrics;
 pub use node::{MetaNode, probe::MetaProbe};
-pub use quarry_meta_state::SNAPSHOT_VERSION;
+pub use quarry_meta_state::StateVersion;
 pub use quarry_meta_state::map::RegionMap;
 pub use quarry_raft::{Fault, FaultCause};
 pub use recovery::backup;

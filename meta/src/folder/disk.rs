@@ -3,6 +3,7 @@
 //! The file `node` holds an [`Owner`] record and is replaced atomically.
 
 use crate::error::MetaError;
+use quarry_meta_state::StateVersion;
 use quarry_wire::{
     ids::{ClusterUuid, NodeId},
     owner::{META_MAGIC, Owner, OwnerError},
@@ -13,22 +14,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Format version of all files outside the Raft folder.
-const STORAGE_VERSION: u32 = 1;
-/// Marks a folder that may hold state version 7. The file format is unchanged: the higher number only makes older
-/// builds refuse the folder before they replay the log.
-pub(crate) const STORAGE_VERSION_DURABLE: u32 = 2;
-/// The same for state version 8.
-pub(crate) const STORAGE_VERSION_OBJECTS: u32 = 3;
-/// The same for state version 9.
-pub(crate) const STORAGE_VERSION_COLD: u32 = 4;
-/// The same for state version 10.
-pub(crate) const STORAGE_VERSION_DIGESTS: u32 = 5;
-/// The same for state version 11.
-pub(crate) const STORAGE_VERSION_KEEPS: u32 = 6;
-/// The same for state version 12.
-pub(crate) const STORAGE_VERSION_BUDGET: u32 = 7;
-const STORAGE_VERSIONS: RangeInclusive<u32> = STORAGE_VERSION..=STORAGE_VERSION_BUDGET;
+/// The storage version of a new folder. It covers all files outside the Raft folder, and rises with the state version.
+const STORAGE_VERSION: u32 = StateVersion::OLDEST.storage_version();
+const STORAGE_VERSIONS: RangeInclusive<u32> = STORAGE_VERSION..=StateVersion::NEWEST.storage_version();
 const RAFT: &str = "raft";
 /// The staging folder of a restore or a recovery.
 const STAGED: &str = "raft.next";

@@ -1,9 +1,8 @@
-//! Upgrades of the state version from 6: version 7 adds durable values, 8 adds objects, 9 frees evicted cold slabs at
-//! once, 10 keeps the digests of objects, 11 lets due markers suspend TTLs, and 12 enforces the metadata budget.
+//! Decides when a cluster enters a newer [`StateVersion`].
 //!
-//! A cluster keeps its version, and can be rolled back, until it needs an [`Upgrade`]. It *uses* the upgrade once the
+//! A cluster keeps its version, and can be rolled back, until it needs a newer one. It *uses* a version once the
 //! directory has a namespace for it or a shard has applied one of its commands. Either is proposed only after every
-//! member has reported that it reads the upgrade's version, so the cluster never queries its members for it again.
+//! member has reported that it reads the version, so the cluster never queries its members for it again.
 //!
 //! No namespace triggers version 9 or later. A new cluster enters the newest at bootstrap, and an existing one on an
 //! administrator's command.
@@ -21,10 +20,9 @@ use crate::{
 };
 use futures::future::join_all;
 use quarry_meta_state::{
-    Directory, SNAPSHOT_BASE, SNAPSHOT_BUDGET, SNAPSHOT_COLD, SNAPSHOT_DIGESTS, SNAPSHOT_DURABLE, SNAPSHOT_KEEPS,
-    SNAPSHOT_OBJECTS, SNAPSHOT_VERSION, Shard, StateVersion,
+    Directory, Shard, StateVersion,
     directory::{DirectoryCommand, MemberChange},
-    shard::{ColdCommand, ShardCommand, durable::DurableCommand, objects::ObjectCommand},
+    shard::{ShardCommand, Version9Command, durable::DurableCommand, objects::ObjectCommand},
 };
 use quarry_proto::{
     refusal::Refusal,
@@ -45,75 +43,24 @@ use tokio::{
 /// The versions that a node announces before the upgrade. It also reads older snapshots from its own disk, but the
 /// builds that wrote them apply some commands differently.
 pub(crate) const INITIAL_VERSIONS: StateVersions = StateVersions {
-    reads: Span { since: SNAPSHOT_BASE as u32, until: SNAPSHOT_VERSION as u32 + 1 },
-    proposes: SNAPSHOT_BASE as u32,
+    reads: Span { since: StateVersion::OLDEST.number() as u32, until: StateVersion::NEWEST.number() as u32 + 1 },
+    proposes: StateVersion::OLDEST.number() as u32,
 };
 /// Retry delay while a member does not reply. Each attempt makes all other members collect their status.
 const SILENT_RETRY: Duration = Duration::from_secs(1);
 
-/// The steps from one state version to the next, oldest first. Each has the name of one feature that it adds.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum Upgrade {
-    DurableValues,
-    Objects,
-    ColdEviction,
-    Digests,
-    Keeps,
-    Budget,
-}
-
-impl Upgrade {
-    const fn state_version(self) -> u32 {
-        match self {
-            Self::DurableValues => SNAPSHOT_DURABLE as u32,
-            Self::Objects => SNAPSHOT_OBJECTS as u32,
-            Self::ColdEviction => SNAPSHOT_COLD as u32,
-            Self::Digests => SNAPSHOT_DIGESTS as u32,
-            Self::Keeps => SNAPSHOT_KEEPS as u32,
-            Self::Budget => SNAPSHOT_BUDGET as u32,
-        }
-    }
-
-    const fn storage_version(self) -> u32 {
-        match self {
-            Self::DurableValues => disk::STORAGE_VERSION_DURABLE,
-            Self::Objects => disk::STORAGE_VERSION_OBJECTS,
-            Self::ColdEviction => disk::STORAGE_VERSION_COLD,
-            Self::Digests => disk::STORAGE_VERSION_DIGESTS,
-            Self::Keeps => disk::STORAGE_VERSION_KEEPS,
-            Self::Budget => disk::STORAGE_VERSION_BUDGET,
-        }
-    }
-
-    const fn name(self) -> &'static str {
-        match self {
-            Self::DurableValues => "durable values",
-            Self::Objects => "objects",
-            Self::ColdEviction => "fast evictions",
-            Self::Digests => "the digests of objects",
-            Self::Keeps => "TTLs that wait for markers",
-            Self::Budget => "limits on metadata",
-        }
-    }
-}
-
 /// A state version that the directory enters first, and then each shard on a command of its leader.
 struct Step {
-    upgrade: Upgrade,
     version: StateVersion,
     enable: fn() -> ShardCommand,
 }
 
 /// Oldest first. An earlier build may have raised the directory to version 9, and stopped before the shards followed.
 const STEPS: [Step; 4] = [
-    Step {
-        upgrade: Upgrade::ColdEviction,
-        version: StateVersion::V9,
-        enable: || ShardCommand::Cold(ColdCommand::Enable),
-    },
-    Step { upgrade: Upgrade::Digests, version: StateVersion::V10, enable: || ShardCommand::EnableVersion10 },
-    Step { upgrade: Upgrade::Keeps, version: StateVersion::V11, enable: || ShardCommand::EnableVersion11 },
-    Step { upgrade: Upgrade::Budget, version: StateVersion::V12, enable: || ShardCommand::EnableVersion12 },
+    Step { version: StateVersion::V9, enable: || ShardCommand::Version9(Version9Command::Enable) },
+    Step { version: StateVersion::V10, enable: || ShardCommand::EnableVersion10 },
+    Step { version: StateVersion::V11, enable: || ShardCommand::EnableVersion11 },
+    Step { version: StateVersion::V12, enable: || ShardCommand::EnableVersion12 },
 ];
 
 /// Decides when the groups may enter a newer state version.
@@ -121,8 +68,8 @@ pub(crate) struct Upgrader {
     config: Arc<MetaConfig>,
     host: Host,
     groups: Arc<Groups>,
-    /// The newest upgrade for which this process has marked the folder.
-    folder: Mutex<Option<Upgrade>>,
+    /// The newest version for which this process has marked the folder.
+    folder: Mutex<Option<StateVersion>>,
 }
 
 impl Upgrader {
@@ -133,8 +80,8 @@ impl Upgrader {
         groups: Arc<Groups>,
         tasks: &mut JoinSet<()>,
     ) -> Arc<Self> {
-        if let Some(upgrade) = in_use(&groups) {
-            host.raise_proposed_version(upgrade.state_version());
+        if let Some(version) = in_use(&groups) {
+            host.raise_proposed_version(version.number().into());
         }
         let upgrader = Arc::new(Self { config, host, groups, folder: Mutex::default() });
         for index in 0..upgrader.groups.shards.len() {
@@ -147,9 +94,9 @@ impl Upgrader {
         upgrader
     }
 
-    /// Checks that every voter, learner and joining node supports `upgrade`. Sends nothing once it is in use.
-    pub(crate) async fn check_members(&self, upgrade: Upgrade, deadline: Instant) -> Result<(), Refusal> {
-        if in_use(&self.groups) >= Some(upgrade) {
+    /// Checks that every voter, learner and joining node supports `version`. Sends nothing once it is in use.
+    pub(crate) async fn check_members(&self, version: StateVersion, deadline: Instant) -> Result<(), Refusal> {
+        if in_use(&self.groups) >= Some(version) {
             return Ok(());
         }
         let deadline = peer_deadline(deadline);
@@ -158,13 +105,13 @@ impl Upgrader {
             let status = fetch_status(&self.config.trust, node, &address, deadline).await;
             Member { node, address, reads: status.ok().map(|status| status.state_version_read) }
         });
-        check_builds(upgrade, &join_all(queries).await)
+        check_builds(version, &join_all(queries).await)
     }
 
-    /// Prepares this node to propose the commands of `upgrade`.
-    pub(crate) async fn enter(&self, upgrade: Upgrade, deadline: Instant) -> Result<(), Refusal> {
-        self.check_members(upgrade, deadline).await?;
-        self.exclude_older_builds(upgrade).await;
+    /// Prepares this node to propose the commands of `version`.
+    pub(crate) async fn enter(&self, version: StateVersion, deadline: Instant) -> Result<(), Refusal> {
+        self.check_members(version, deadline).await?;
+        self.exclude_older_builds(version).await;
         Ok(())
     }
 
@@ -172,7 +119,7 @@ impl Upgrader {
     pub(crate) async fn finish(&self, deadline: Instant) -> Result<(), Refusal> {
         self.groups.directory.leads()?;
         if !self.groups.directory.read(|state| state.has_entered(StateVersion::NEWEST)) {
-            self.enter(Upgrade::Budget, deadline).await?;
+            self.enter(StateVersion::NEWEST, deadline).await?;
             self.groups.directory.propose(DirectoryCommand::EnableVersion12, deadline).await?;
         }
         Ok(())
@@ -182,7 +129,7 @@ impl Upgrader {
     pub(crate) async fn wait_until_finished(&self, deadline: Instant) -> Result<(), Refusal> {
         for shard in self.groups.shards.iter() {
             if !shard.hosted.wait_for(deadline, |state| state.has_entered(StateVersion::NEWEST)).await {
-                let why = format!("{} has not entered state version {SNAPSHOT_VERSION} yet", shard.id);
+                let why = format!("{} has not entered state version {} yet", shard.id, StateVersion::NEWEST.number());
                 return Err(refusals::not_ready(why, refusals::RETRY));
             }
         }
@@ -199,7 +146,7 @@ impl Upgrader {
                 return;
             }
         }
-        self.exclude_older_builds(step.upgrade).await;
+        self.exclude_older_builds(step.version).await;
         let mut status = shard.hosted.watch();
         while !shard.hosted.read(|state| state.has_entered(step.version)) {
             if shard.hosted.leads().is_err() {
@@ -226,7 +173,7 @@ impl Upgrader {
     }
 
     async fn enable_durable(&self, replica: &Hosted<Shard>, deadline: Instant) -> Result<(), Refusal> {
-        self.enter(Upgrade::DurableValues, deadline).await?;
+        self.enter(StateVersion::V7, deadline).await?;
         let command = ShardCommand::Durable(DurableCommand::Enable);
         replica.propose(command, deadline).await.map(drop).map_err(refusals::not_proposed)
     }
@@ -243,7 +190,7 @@ impl Upgrader {
         }
         let enable = async {
             shard.catch_up(Some(self.groups.directory.read(Directory::feed_position).into()), deadline).await?;
-            self.enter(Upgrade::Objects, deadline).await?;
+            self.enter(StateVersion::V8, deadline).await?;
             let done = shard.propose_object(ObjectCommand::Enable { namespace }, deadline).await;
             let outcome = done.map_err(refusals::not_proposed)?.outcome;
             outcome.map(drop).map_err(|refusal| refusals::not_ready(refusal.to_string(), refusals::RETRY))
@@ -259,7 +206,7 @@ impl Upgrader {
                 return;
             }
         }
-        self.exclude_older_builds(Upgrade::Objects).await;
+        self.exclude_older_builds(StateVersion::V8).await;
     }
 
     /// Waits for a durable namespace and then enables one shard, if this node leads it. Returns when the shard is
@@ -270,7 +217,7 @@ impl Upgrader {
         let mut shard_status = shard.hosted.watch();
         while !is_durable_enabled(&shard.hosted) {
             if self.groups.directory.read(has_durable_namespace) {
-                self.exclude_older_builds(Upgrade::DurableValues).await;
+                self.exclude_older_builds(StateVersion::V7).await;
                 if let Err(refusal) = self.ensure_durable(&shard.hosted, Instant::now() + PROPOSAL_TIMEOUT).await {
                     tracing::debug!(shard = shard.id.0, %refusal, "durable values not enabled");
                     sleep(refusals::RETRY).await;
@@ -287,57 +234,56 @@ impl Upgrader {
                 changed = shard_changed => if changed.is_err() { return },
             }
         }
-        self.exclude_older_builds(Upgrade::DurableValues).await;
+        self.exclude_older_builds(StateVersion::V7).await;
     }
 
-    async fn exclude_older_builds(&self, upgrade: Upgrade) {
-        let version = upgrade.state_version();
-        self.host.raise_proposed_version(version);
+    async fn exclude_older_builds(&self, version: StateVersion) {
+        self.host.raise_proposed_version(version.number().into());
         let mut folder = self.folder.lock().await;
-        if *folder >= Some(upgrade) {
+        if *folder >= Some(version) {
             return;
         }
         let config = Arc::clone(&self.config);
-        let record = move || disk::upgrade(&config.data_dir, config.cluster, config.node, upgrade.storage_version());
+        let record = move || disk::upgrade(&config.data_dir, config.cluster, config.node, version.storage_version());
         match tokio::task::spawn_blocking(record).await.map_err(io::Error::from).flatten() {
-            Ok(true) => tracing::info!(version, "state version raised: older builds are refused"),
+            Ok(true) => tracing::info!(version = version.number(), "state version raised: older builds are refused"),
             Ok(false) => {}
             // The next start tries again. Until then, an older build stops at the first entry that it cannot read.
             Err(error) => tracing::warn!(%error, "state version not recorded in the data folder"),
         }
-        *folder = Some(upgrade);
+        *folder = Some(version);
     }
 }
 
 /// Refuses a joining node that cannot read the cluster's states.
 pub(crate) fn check_joining(groups: &Groups, address: &str, status: &v1::StatusReply) -> Result<(), Refusal> {
-    let Some(upgrade) = in_use(groups) else { return Ok(()) };
+    let Some(version) = in_use(groups) else { return Ok(()) };
     let node = NodeId(status.node);
     let reads = Some(status.state_version_read);
-    check_builds(upgrade, &[Member { node, address: address.to_owned(), reads }])
+    check_builds(version, &[Member { node, address: address.to_owned(), reads }])
 }
 
-/// The newest upgrade that the cluster uses.
-fn in_use(groups: &Groups) -> Option<Upgrade> {
+/// The newest version that the cluster uses, unless it still has the oldest.
+fn in_use(groups: &Groups) -> Option<StateVersion> {
     let is_taken = |step: &&Step| {
         groups.directory.read(|state| state.has_entered(step.version))
             || groups.shards.iter().any(|shard| shard.hosted.read(|state| state.has_entered(step.version)))
     };
     if let Some(step) = STEPS.iter().rfind(is_taken) {
-        return Some(step.upgrade);
+        return Some(step.version);
     }
     let has_objects = |shard: &HostedShard| shard.hosted.read(Shard::is_objects_enabled);
     if groups.directory.read(Directory::is_objects_enabled) || groups.shards.iter().any(has_objects) {
-        return Some(Upgrade::Objects);
+        return Some(StateVersion::V8);
     }
     let has_durable = groups.shards.iter().any(|shard| is_durable_enabled(&shard.hosted))
         || groups.directory.read(has_durable_namespace);
-    has_durable.then_some(Upgrade::DurableValues)
+    has_durable.then_some(StateVersion::V7)
 }
 
 /// The newest state version that a local replica has.
 pub(crate) fn entered_version(groups: &Groups) -> u32 {
-    in_use(groups).map_or(INITIAL_VERSIONS.proposes, Upgrade::state_version)
+    in_use(groups).unwrap_or(StateVersion::OLDEST).number().into()
 }
 
 /// Whether every local replica has the newest state version.
@@ -375,11 +321,11 @@ struct Member {
 }
 
 /// An older build needs an operator, so its refusal is final. A silent member may only be restarting.
-fn check_builds(upgrade: Upgrade, members: &[Member]) -> Result<(), Refusal> {
-    let version = upgrade.state_version();
+fn check_builds(version: StateVersion, members: &[Member]) -> Result<(), Refusal> {
+    let number = u32::from(version.number());
     let advice: Vec<String> = (members.iter())
         .filter_map(|Member { node, address, reads }| match reads {
-            Some(reads) if *reads >= version => None,
+            Some(reads) if *reads >= number => None,
             Some(_) => Some(format!("update {node} at {address}")),
             None => Some(format!("start or remove {node} at {address}, which does not answer")),
         })
@@ -387,8 +333,8 @@ fn check_builds(upgrade: Upgrade, members: &[Member]) -> Result<(), Refusal> {
     if advice.is_empty() {
         return Ok(());
     }
-    let why = format!("{} need state version {version} on every meta node: {}", upgrade.name(), advice.join("; "));
-    Err(match members.iter().find(|member| member.reads.is_some_and(|reads| reads < version)) {
+    let why = format!("{} need state version {number} on every meta node: {}", version.adds(), advice.join("; "));
+    Err(match members.iter().find(|member| member.reads.is_some_and(|reads| reads < number)) {
         // No `Reason` that released builds know fits. `Behind` would make the admin tool wait for the node to catch up.
         Some(older) => Refusal::node_refused(Reason::Unspecified, older.node.0, why),
         None => refusals::not_ready(why, SILENT_RETRY),
@@ -400,21 +346,21 @@ mod tests {
     use super::*;
 
     /// Checks nodes 1, 2, .. that report these versions, or do not reply.
-    fn check_for(upgrade: Upgrade, versions: &[Option<u32>]) -> Result<(), Refusal> {
+    fn check_for(version: StateVersion, versions: &[Option<u32>]) -> Result<(), Refusal> {
         let member = |(node, &reads)| Member { node: NodeId(node), address: format!("host-{node}:7001"), reads };
-        check_builds(upgrade, &(1..).zip(versions).map(member).collect::<Vec<_>>())
+        check_builds(version, &(1..).zip(versions).map(member).collect::<Vec<_>>())
     }
 
     fn check(versions: &[Option<u32>]) -> Result<(), Refusal> {
-        check_for(Upgrade::DurableValues, versions)
+        check_for(StateVersion::V7, versions)
     }
 
     #[test]
     fn durable_values_need_version_7_and_objects_version_8() {
         assert_eq!(check(&[]), Ok(()));
         assert_eq!(check(&[Some(7), Some(8)]), Ok(()));
-        assert_eq!(check_for(Upgrade::Objects, &[Some(8), Some(9)]), Ok(()));
-        let refusal = check_for(Upgrade::Objects, &[Some(8), Some(7)]).unwrap_err().to_string();
+        assert_eq!(check_for(StateVersion::V8, &[Some(8), Some(9)]), Ok(()));
+        let refusal = check_for(StateVersion::V8, &[Some(8), Some(7)]).unwrap_err().to_string();
         assert!(refusal.contains("objects need state version 8 on every meta node: update node-2"), "{refusal}");
     }
 

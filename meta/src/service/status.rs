@@ -20,7 +20,7 @@ use crate::{
     space::journals::is_unuploaded_share_full,
 };
 use quarry_meta_state::{
-    Directory, SNAPSHOT_VERSION, Shard,
+    Directory, Shard, StateVersion,
     directory::{RegionState, Standing},
 };
 use quarry_proto::{counters::Counters, v1};
@@ -126,7 +126,7 @@ impl StatusReporter {
                 .iter()
                 .filter_map(|shard| self.durable_status(&shard.hosted.frozen()))
                 .collect(),
-            state_version_read: SNAPSHOT_VERSION.into(),
+            state_version_read: StateVersion::NEWEST.number().into(),
             state_version: crate::members::upgrade::entered_version(&self.groups),
             namespace_uses: usage::counts(&self.groups),
             footprints: usage::footprints(&self.groups),

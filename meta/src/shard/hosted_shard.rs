@@ -31,7 +31,7 @@ use crate::{
 use quarry_meta_state::{
     Feature, Shard,
     shard::{
-        ColdCommand, ShardCommand, ShardOutcome,
+        ShardCommand, ShardOutcome, Version9Command,
         objects::{ObjectCommand, ObjectResult},
     },
 };
@@ -227,7 +227,7 @@ impl HostedShard {
         let term = self.hosted.leads()?;
         let blocked = self.hosted.read(|state| self.leases.block(term, state, victims));
         let blocked = blocked.ok_or_else(|| refusals::not_ready("the leader's term has ended", refusals::RETRY))?;
-        let command = ShardCommand::Cold(ColdCommand::Evict { victims: blocked });
+        let command = ShardCommand::Version9(Version9Command::Evict { victims: blocked });
         self.propose_and_unblock(term, command, victims.to_vec(), deadline).await
     }
 

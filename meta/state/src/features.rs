@@ -4,34 +4,7 @@
 //! [`Shard::supports`](crate::Shard::supports) or [`Directory::supports`](crate::Directory::supports) before it uses a
 //! feature. Durable values (version 7) and objects (version 8) are not listed, because a namespace turns those on.
 
-/// A state version that a cluster enters at its bootstrap, or at the end of an upgrade. Each includes the earlier ones.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum StateVersion {
-    /// The version of release 798b3f3d.
-    V9,
-    /// The version of release 0.2.0.
-    V10,
-    /// The version of release 0.3.0.
-    V11,
-    /// The version of release 0.4.0.
-    V12,
-}
-
-impl StateVersion {
-    /// The version of a new cluster.
-    pub const NEWEST: Self = Self::V12;
-
-    /// The number by which messages name this version.
-    #[must_use]
-    pub const fn number(self) -> u8 {
-        match self {
-            Self::V9 => 9,
-            Self::V10 => 10,
-            Self::V11 => 11,
-            Self::V12 => 12,
-        }
-    }
-}
+use crate::version::StateVersion;
 
 /// A behaviour that older builds lack.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

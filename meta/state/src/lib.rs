@@ -10,10 +10,6 @@
 #![warn(missing_docs)]
 #![deny(clippy::wildcard_enum_match_arm, clippy::float_arithmetic)]
 
-// The rig of `costs` also serves a benchmark, and so names this crate as its users do.
-#[cfg(test)]
-extern crate self as quarry_meta_state;
-
 #[cfg(test)]
 mod costs;
 mod cow_arc;
@@ -26,16 +22,17 @@ pub mod lending;
 pub mod map;
 mod ordered;
 mod requests;
+#[doc(hidden)]
+pub mod rig;
 pub mod shard;
 mod snapshot;
+mod version;
 
 pub use directory::Directory;
 pub use entry::{Entry, EntryError};
-pub use features::{Feature, StateVersion};
+pub use features::Feature;
 pub use invariant::{Invariant, Violation};
 pub use requests::{RequestId, RequestRefusal};
 pub use shard::Shard;
-pub use snapshot::{
-    SNAPSHOT_BASE, SNAPSHOT_BUDGET, SNAPSHOT_COLD, SNAPSHOT_DIGESTS, SNAPSHOT_DURABLE, SNAPSHOT_KEEPS,
-    SNAPSHOT_OBJECTS, SNAPSHOT_SINCE, SNAPSHOT_VERSION, SnapshotError, StateHash, hash_written,
-};
+pub use snapshot::{SNAPSHOT_SINCE, SnapshotError, StateHash, hash_written};
+pub use version::StateVersion;

@@ -1,40 +1,21 @@
 //! Snapshots: the canonical encoding of a state machine.
 //!
 //! ```text
-//! snapshot = magic "QRYS" (4) ‖ storage version (2, LE) ‖ machine: 0 directory, 1 shard (1) ‖ postcard(state)
+//! snapshot = magic "QRYS" (4) ‖ state version (2, LE) ‖ machine: 0 directory, 1 shard (1) ‖ postcard(state)
 //! ```
 //! Versions 7 and 8 each append their fields to the layout of the version before. Version 9 appends the fields of both,
 //! which may be unused, and its own. Versions 10 to 12 each append their fields to the layout before.
 //!
 //! All maps are ordered, so equal states have equal bytes and replicas can compare their SHA-256. Indexes are not
 //! stored: decoding rebuilds them and validates the state.
-//!
-//! In these names, *cold* stands for all of state version 9, which introduced the eviction of cold slabs.
 
-use crate::invariant::Violation;
+use crate::{invariant::Violation, version::StateVersion};
 use postcard::{de_flavors, ser_flavors};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use sha2::{Digest, Sha256};
 use std::io::{self, BufRead as _, BufReader, BufWriter, Read as _, Write as _};
 
 const MAGIC: [u8; 4] = *b"QRYS";
-/// The newest storage version of snapshots and commands that this build reads. Meta nodes exchange it before they
-/// replicate. `docs/internals/formats.md` describes how to add a version.
-pub const SNAPSHOT_VERSION: u16 = SNAPSHOT_BUDGET;
-/// The version of a state whose metadata has a budget.
-pub const SNAPSHOT_BUDGET: u16 = 12;
-/// The version of a state in which a due marker keeps objects beyond their holds.
-pub const SNAPSHOT_KEEPS: u16 = 11;
-/// The version of a state that keeps the digests of objects, and names parts by their attempts.
-pub const SNAPSHOT_DIGESTS: u16 = 10;
-/// The version of a state that evicts cold slabs without waiting for the lease horizon.
-pub const SNAPSHOT_COLD: u16 = 9;
-/// The version of a state that has applied a command about objects, but none of version 9.
-pub const SNAPSHOT_OBJECTS: u16 = 8;
-/// The version of a shard that has applied a durable command, but none about objects.
-pub const SNAPSHOT_DURABLE: u16 = 7;
-/// The version of a state that has applied no command about durable values or objects.
-pub const SNAPSHOT_BASE: u16 = 6;
 /// The oldest version that this build reads from its own disk. It has the layout of version 6, but some commands
 /// behaved differently, so this build does not replicate with builds of that version.
 pub const SNAPSHOT_SINCE: u16 = 5;
@@ -57,14 +38,14 @@ impl Machine {
     }
 }
 
-/// A state whose own serialization is the layout of [`SNAPSHOT_BASE`].
+/// A state whose own serialization is the layout of version 6.
 pub(crate) trait Stored: Serialize + DeserializeOwned {
     /// The fields that version 7 appends.
     type Durable: Serialize + DeserializeOwned;
     /// The fields that version 8 appends.
     type Objects: Serialize + DeserializeOwned;
-    /// All fields that version 9 appends to the layout of [`SNAPSHOT_BASE`].
-    type Cold: DeserializeOwned;
+    /// All fields that version 9 appends to the layout of version 6.
+    type Version9: DeserializeOwned;
     /// The fields that version 10 appends to the layout of version 9.
     type Version10: DeserializeOwned;
     /// The fields that version 11 appends to the layout of version 10.
@@ -77,10 +58,10 @@ pub(crate) trait Stored: Serialize + DeserializeOwned {
 
     fn extended(self, durable: Self::Durable, objects: Option<Self::Objects>) -> Self;
 
-    /// The fields of [`Stored::Cold`], if the state has version 9.
-    fn cold_extension(&self) -> Option<impl Serialize>;
+    /// The fields of [`Stored::Version9`], if the state has version 9.
+    fn extension_9(&self) -> Option<impl Serialize>;
 
-    fn cold_extended(self, cold: Self::Cold) -> Self;
+    fn extended_9(self, fields: Self::Version9) -> Self;
 
     /// The fields of [`Stored::Version10`], if the state has that version. It then has version 9 too.
     fn extension_10(&self) -> Option<impl Serialize>;
@@ -144,23 +125,24 @@ const BUFFER_BYTES: usize = 64 << 10;
 pub(crate) fn encode_to<T: Stored>(machine: Machine, state: &T, out: impl io::Write) -> io::Result<()> {
     let mut sink = Sink { out: BufWriter::with_capacity(BUFFER_BYTES, out), failed: None };
     sink.out.write_all(&MAGIC)?;
-    let cold = state.cold_extension();
+    let fields_9 = state.extension_9();
     let fields_10 = state.extension_10();
     let fields_11 = state.extension_11();
     let fields_12 = state.extension_12();
-    let version = match (&cold, state.extensions()) {
-        (Some(_), _) if fields_12.is_some() => SNAPSHOT_BUDGET,
-        (Some(_), _) if fields_11.is_some() => SNAPSHOT_KEEPS,
-        (Some(_), _) if fields_10.is_some() => SNAPSHOT_DIGESTS,
-        (Some(_), _) => SNAPSHOT_COLD,
-        (None, (None, _)) => SNAPSHOT_BASE,
-        (None, (Some(_), None)) => SNAPSHOT_DURABLE,
-        (None, (Some(_), Some(_))) => SNAPSHOT_OBJECTS,
+    let version = match (&fields_9, state.extensions()) {
+        (Some(_), _) if fields_12.is_some() => StateVersion::V12,
+        (Some(_), _) if fields_11.is_some() => StateVersion::V11,
+        (Some(_), _) if fields_10.is_some() => StateVersion::V10,
+        (Some(_), _) => StateVersion::V9,
+        (None, (None, _)) => StateVersion::V6,
+        (None, (Some(_), None)) => StateVersion::V7,
+        (None, (Some(_), Some(_))) => StateVersion::V8,
     };
-    sink.out.write_all(&version.to_le_bytes())?;
+    sink.out.write_all(&version.number().to_le_bytes())?;
     sink.out.write_all(&[machine.code()])?;
-    let mut written = match (cold, state.extensions()) {
-        (Some(cold), _) => postcard::serialize_with_flavor(&(state, cold), &mut sink),
+
+    let mut written = match (fields_9, state.extensions()) {
+        (Some(fields_9), _) => postcard::serialize_with_flavor(&(state, fields_9), &mut sink),
         (None, (None, _)) => postcard::serialize_with_flavor(state, &mut sink),
         (None, (Some(durable), None)) => postcard::serialize_with_flavor(&(state, durable), &mut sink),
         (None, (Some(durable), Some(objects))) => {
@@ -182,6 +164,7 @@ pub(crate) fn encode_to<T: Stored>(machine: Machine, state: &T, out: impl io::Wr
     {
         written = postcard::serialize_with_flavor(&fields, &mut sink);
     }
+
     if let Some(error) = sink.failed {
         return Err(error);
     }
@@ -208,31 +191,32 @@ pub(crate) fn decode_from<T: Stored>(machine: Machine, input: impl io::Read) -> 
         return Err(SnapshotError::NoSnapshot);
     }
     let version = u16::from_le_bytes([head[4], head[5]]);
-    if !(SNAPSHOT_SINCE..=SNAPSHOT_VERSION).contains(&version) {
-        return Err(SnapshotError::Version { since: SNAPSHOT_SINCE, newest: SNAPSHOT_VERSION, found: version });
+    let newest = StateVersion::NEWEST.number();
+    if !(SNAPSHOT_SINCE..=newest).contains(&version) {
+        return Err(SnapshotError::Version { since: SNAPSHOT_SINCE, newest, found: version });
     }
     if head[6] != machine.code() {
         return Err(SnapshotError::Machine { expected: machine.code(), found: head[6] });
     }
+
     let body = |why: String| SnapshotError::Body { why };
     let mut decoder = postcard::Deserializer::from_flavor(&mut source);
     let decoded = match version {
-        ..=SNAPSHOT_BASE => T::deserialize(&mut decoder),
-        SNAPSHOT_DURABLE => {
-            Deserialize::deserialize(&mut decoder).map(|(state, durable)| T::extended(state, durable, None))
-        }
-        SNAPSHOT_OBJECTS => Deserialize::deserialize(&mut decoder)
+        ..=6 => T::deserialize(&mut decoder),
+        7 => Deserialize::deserialize(&mut decoder).map(|(state, durable)| T::extended(state, durable, None)),
+        8 => Deserialize::deserialize(&mut decoder)
             .map(|(state, durable, objects)| T::extended(state, durable, Some(objects))),
-        SNAPSHOT_COLD => Deserialize::deserialize(&mut decoder).map(|(state, cold)| T::cold_extended(state, cold)),
-        SNAPSHOT_DIGESTS => Deserialize::deserialize(&mut decoder)
-            .map(|(state, cold, fields)| T::cold_extended(state, cold).extended_10(fields)),
-        SNAPSHOT_KEEPS => Deserialize::deserialize(&mut decoder).map(|(state, cold, fields_10, fields_11)| {
-            T::cold_extended(state, cold).extended_10(fields_10).extended_11(fields_11)
+        9 => Deserialize::deserialize(&mut decoder).map(|(state, fields_9)| T::extended_9(state, fields_9)),
+        10 => Deserialize::deserialize(&mut decoder)
+            .map(|(state, fields_9, fields_10)| T::extended_9(state, fields_9).extended_10(fields_10)),
+        11 => Deserialize::deserialize(&mut decoder).map(|(state, fields_9, fields_10, fields_11)| {
+            T::extended_9(state, fields_9).extended_10(fields_10).extended_11(fields_11)
         }),
-        _ => Deserialize::deserialize(&mut decoder).map(|(state, cold, fields_10, fields_11, fields_12)| {
-            T::cold_extended(state, cold).extended_10(fields_10).extended_11(fields_11).extended_12(fields_12)
+        _ => Deserialize::deserialize(&mut decoder).map(|(state, fields_9, fields_10, fields_11, fields_12)| {
+            T::extended_9(state, fields_9).extended_10(fields_10).extended_11(fields_11).extended_12(fields_12)
         }),
     };
+
     if let Some(error) = source.failed {
         return Err(body(error.to_string()));
     }

@@ -8,7 +8,7 @@ use crate::{
     meta::Meta,
     world::{SHARDS, World},
 };
-use quarry_meta_state::shard::{ColdCommand, ShardCommand, ShardOutcome};
+use quarry_meta_state::shard::{ShardCommand, ShardOutcome, Version9Command};
 use quarry_raft::sim;
 use std::{rc::Rc, time::Duration};
 use tokio::time::{Instant, sleep};
@@ -20,7 +20,7 @@ pub(crate) const KEYS: u64 = 48;
 pub(crate) async fn evict(world: Rc<World>, log: Rc<ClientLog>) {
     let mut client = Client::internal(&world);
     for shard in World::shards() {
-        client.propose(shard, ShardCommand::Cold(ColdCommand::Enable)).await;
+        client.propose(shard, ShardCommand::Version9(Version9Command::Enable)).await;
     }
     while !log.stop.get() && !world.checks.has_violation() {
         sleep(sim::between(Duration::from_millis(5), Duration::from_millis(300))).await;

@@ -16,7 +16,7 @@ use crate::{
     service::status::StatusReporter,
 };
 use futures::StreamExt;
-use quarry_meta_state::SNAPSHOT_VERSION;
+use quarry_meta_state::StateVersion;
 use quarry_proto::{
     services::{Admin, Stream},
     v1,
@@ -69,7 +69,7 @@ impl Admin for AdminService {
             self.groups.ensure_bootstrapped()?;
             self.upgrader.finish(deadline).await?;
             self.upgrader.wait_until_finished(deadline).await?;
-            Ok(v1::FinishUpgradeReply { state_version: SNAPSHOT_VERSION.into() })
+            Ok(v1::FinishUpgradeReply { state_version: StateVersion::NEWEST.number().into() })
         };
         self.gate.call(finish).await
     }

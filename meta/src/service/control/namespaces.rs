@@ -7,7 +7,7 @@ use crate::{
         refusals::{not_bootstrapped, unexpected_outcome},
     },
     groups::Groups,
-    members::upgrade::{Upgrade, Upgrader},
+    members::upgrade::Upgrader,
     replica::{grants::request_refused, proposer::AppliedCommand},
     service::{
         messages::namespace,
@@ -15,7 +15,7 @@ use crate::{
     },
 };
 use quarry_meta_state::{
-    Directory, Feature, RequestRefusal,
+    Directory, Feature, RequestRefusal, StateVersion,
     directory::{DirectoryCommand, DirectoryOutcome, NamespaceCommand, Policy, namespaces::NamespaceRefusal},
 };
 use quarry_proto::{
@@ -39,7 +39,7 @@ pub(crate) async fn create(
     let policy = policy(groups, &request)?;
     if policy.class == Class::Durable {
         groups.directory.leads()?;
-        upgrader.check_members(Upgrade::DurableValues, deadline).await?;
+        upgrader.check_members(StateVersion::V7, deadline).await?;
     }
     let command = DirectoryCommand::CreateNamespace { request: request_id, name: request.name.clone(), policy };
     reply(groups, request.name, groups.directory.propose(command, deadline).await?)
@@ -78,7 +78,7 @@ pub(crate) async fn create_objects(
         if !matches!(outcome, DirectoryOutcome::Namespace(Ok(_))) {
             return reply(groups, name, AppliedCommand { at, outcome });
         }
-        upgrader.enter(Upgrade::Objects, deadline).await?;
+        upgrader.enter(StateVersion::V8, deadline).await?;
     }
     reply(groups, name, groups.directory.propose(command, deadline).await?)
 }

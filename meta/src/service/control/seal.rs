@@ -7,7 +7,7 @@ use crate::{
 };
 use quarry_meta_state::{
     Feature,
-    shard::{ColdCommand, SealRefusal, ShardCommand, ShardOutcome},
+    shard::{SealRefusal, ShardCommand, ShardOutcome, Version9Command},
 };
 use quarry_proto::{convert, refusal::Refusal, v1};
 use quarry_wire::{ids::SlotIndex, limits::SLOTS_PER_SLAB_MAX, units::SlotCount};
@@ -34,7 +34,7 @@ pub(super) async fn seal(
         ShardCommand::Seal { grant, fill }
     } else {
         let abandoned = request.abandoned.into_iter().map(SlotIndex).collect();
-        ShardCommand::Cold(ColdCommand::Seal { grant, fill, abandoned })
+        ShardCommand::Version9(Version9Command::Seal { grant, fill, abandoned })
     };
     let done = shard.hosted.propose(command, deadline).await?;
     shard.page_queue.seal(grant);

@@ -131,7 +131,7 @@ pub enum DirectoryCommand {
     },
     /// Raises the directory to state version 9, after which each shard's leader raises its shard. The leader proposes
     /// it only if every member reads that version.
-    EnableCold,
+    EnableVersion9,
     /// Records the identity of a folder origin, unless it has one. The leader proposes it only in state version 9.
     IdentifyFolder {
         /// The folder's name.
@@ -141,7 +141,7 @@ pub enum DirectoryCommand {
     },
     /// Changes or deletes a namespace. The leader proposes it only in state version 9.
     Namespace(NamespaceCommand),
-    /// Like `EnableCold`, for state version 10, which includes version 9.
+    /// Like `EnableVersion9`, for state version 10, which includes version 9.
     EnableVersion10,
     /// The same for state version 11, which includes version 10.
     EnableVersion11,
@@ -182,7 +182,7 @@ pub enum DirectoryOutcome {
     Tick,
     /// Result of `BeginChange` and `EndChange`: the number of the change.
     Member(Result<Ordinal, MemberRefusal>),
-    /// Result of `EnableCold` and of each `EnableVersion`.
+    /// Result of `EnableVersion9` and of each `EnableVersion`.
     Enabled,
     /// Result of `IdentifyFolder`.
     Identified,

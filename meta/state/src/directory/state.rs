@@ -167,11 +167,11 @@ impl Directory {
             DirectoryCommand::CreateObjectNamespace { request, name, policy, objects } => {
                 DirectoryOutcome::Namespace(self.create_object_namespace(request, &name, policy, objects))
             }
-            DirectoryCommand::EnableCold
+            DirectoryCommand::EnableVersion9
             | DirectoryCommand::EnableVersion10
             | DirectoryCommand::EnableVersion11
             | DirectoryCommand::EnableVersion12 => {
-                self.has_version_10 |= !matches!(command, DirectoryCommand::EnableCold);
+                self.has_version_10 |= !matches!(command, DirectoryCommand::EnableVersion9);
                 self.has_version_11 |=
                     matches!(command, DirectoryCommand::EnableVersion11 | DirectoryCommand::EnableVersion12);
                 self.has_version_12 |= matches!(command, DirectoryCommand::EnableVersion12);
@@ -187,10 +187,13 @@ impl Directory {
         }
     }
 
-    /// Whether the cluster has entered `version`. To ask for a behaviour, use [`Self::supports`].
+    /// Whether the directory has entered `version`. To ask for a behaviour, use [`Self::supports`].
     #[must_use]
     pub const fn has_entered(&self, version: StateVersion) -> bool {
         match version {
+            StateVersion::V6 => true,
+            // Version 7 changes only shards, so the directory skips it.
+            StateVersion::V7 | StateVersion::V8 => self.is_objects_enabled() || self.has_version_9,
             StateVersion::V9 => self.has_version_9,
             StateVersion::V10 => self.has_version_10,
             StateVersion::V11 => self.has_version_11,

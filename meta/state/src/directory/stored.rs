@@ -1,8 +1,6 @@
 //! Encodes the directory as a snapshot, and decodes one, for Raft and for backups.
 //!
 //! Each state version appends fields (`snapshot.rs`). Indexes are not stored, so decoding rebuilds them.
-//!
-//! In these names, *cold* stands for all of state version 9, which introduced the eviction of cold slabs.
 
 use super::{Directory, lifecycle::Removals, objects::OriginRecords};
 use crate::{
@@ -67,7 +65,7 @@ impl Directory {
 impl snapshot::Stored for Directory {
     type Durable = ();
     type Objects = BTreeMap<NamespaceId, ObjectPolicy>;
-    type Cold = (Option<Self::Objects>, OriginRecords, Removals);
+    type Version9 = (Option<Self::Objects>, OriginRecords, Removals);
     type Version10 = ();
     type Version11 = ();
     type Version12 = ();
@@ -81,11 +79,11 @@ impl snapshot::Stored for Directory {
         Self { object_policies, ..self }
     }
 
-    fn cold_extension(&self) -> Option<impl Serialize> {
+    fn extension_9(&self) -> Option<impl Serialize> {
         self.has_version_9.then_some((&self.object_policies, &self.origins, &self.removals))
     }
 
-    fn cold_extended(self, (object_policies, origins, removals): Self::Cold) -> Self {
+    fn extended_9(self, (object_policies, origins, removals): Self::Version9) -> Self {
         Self { object_policies, origins, removals, has_version_9: true, ..self }
     }
 

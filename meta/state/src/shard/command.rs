@@ -2,8 +2,8 @@
 
 use super::durable::{DurableCommand, DurableOutcome, HistoryCommand};
 use super::{
-    ColdCommand, CommitRefusal, CopyRefusal, DeleteRefusal, DropRefusal, EvictRefusal, FeedRefusal, GrantRefusal,
-    KeepPins, PinMiss, PinRefusal, PinRuns, PinnedRuns, PurgeCommand, Purged, ReSignedBatch, RenewRefusal, SealRefusal,
+    CommitRefusal, CopyRefusal, DeleteRefusal, DropRefusal, EvictRefusal, FeedRefusal, GrantRefusal, KeepPins, PinMiss,
+    PinRefusal, PinRuns, PinnedRuns, PurgeCommand, Purged, ReSignedBatch, RenewRefusal, SealRefusal, Version9Command,
 };
 use crate::{
     directory::FeedSlice,
@@ -123,7 +123,7 @@ pub enum ShardCommand {
     /// A command of state version 7 or later.
     Durable(DurableCommand),
     /// A command of state version 9.
-    Cold(ColdCommand),
+    Version9(Version9Command),
     /// A command of state version 9 about the shard's history.
     History(HistoryCommand),
     /// A command of state version 9 that empties a namespace.
@@ -186,7 +186,7 @@ pub enum ShardOutcome {
     Want,
     /// Result of `Durable`, unless it grants a slab.
     Durable(DurableOutcome),
-    /// Result of [`ColdCommand::Enable`] and of each `EnableVersion`.
+    /// Result of [`Version9Command::Enable`] and of each `EnableVersion`.
     Enabled,
     /// Result of `History`.
     History,

@@ -7,7 +7,7 @@
 //! | module | responsibility | invariants |
 //! | --- | --- | --- |
 //! | `state`, `stored` | the fields of [`Shard`], the dispatch of commands, and snapshots | |
-//! | `command`, `refusal` | the commands, their outcomes and their errors | |
+//! | `command`, `version_9`, `refusal` | the commands, their outcomes and their errors | |
 //! | `memory` | extents, free ranges, quarantine and all other deadlines | *Fresh space*, *Nothing leaks* |
 //! | [`plan`] | placing slabs | |
 //! | [`home`] | the nodes that a writer's slabs go to | |
@@ -56,6 +56,7 @@ mod stored;
 pub mod tier;
 mod value_index;
 mod value_key;
+mod version_9;
 mod writes;
 
 pub use command::{
@@ -71,7 +72,7 @@ pub use copies::revoked::RevokedValue;
 pub use cursor::{Cursor, ResidentValue};
 pub use eviction::ages::Ages;
 pub use eviction::candidates::SlabUse;
-pub use eviction::cold::{ColdCommand, ColdVictim};
+pub use eviction::cold::ColdVictim;
 pub use eviction::demand::Advance;
 pub use eviction::headroom::{Pace, REACTION};
 pub use eviction::victims::{Need, Room, Shortage, Victim, Watermarks};
@@ -88,6 +89,7 @@ pub use refusal::{
 use state::{RequestOutcome, ValueRef};
 pub use state::{Settings, Shard};
 use value_key::ValueKey;
+pub use version_9::Version9Command;
 pub use writes::commits::{BatchRef, leaves};
 pub use writes::grants::{GrantPhase, GrantView};
 use writes::grants::{Phase, Slab};

@@ -244,7 +244,7 @@ impl Shard {
                 ShardOutcome::Want
             }
             ShardCommand::Durable(command) => self.apply_durable(command),
-            ShardCommand::Cold(command) => self.apply_cold(command),
+            ShardCommand::Version9(command) => self.apply_version_9(command),
             ShardCommand::History(command) => self.apply_history(command),
             ShardCommand::Purge(command) => self.apply_purge(command),
             ShardCommand::EnableVersion10 => {
@@ -295,6 +295,9 @@ impl Shard {
     #[must_use]
     pub const fn has_entered(&self, version: StateVersion) -> bool {
         match version {
+            StateVersion::V6 => true,
+            StateVersion::V7 => self.is_durable_enabled() || self.has_entered(StateVersion::V8),
+            StateVersion::V8 => self.is_objects_enabled() || self.has_entered(StateVersion::V9),
             StateVersion::V9 => self.cold.since.is_some(),
             StateVersion::V10 => self.has_version_10,
             StateVersion::V11 => self.has_version_11,

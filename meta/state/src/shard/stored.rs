@@ -1,8 +1,6 @@
 //! Encodes a shard as a snapshot, and decodes one, for Raft and for backups.
 //!
 //! Each state version appends fields (`snapshot.rs`). Indexes are not stored, so decoding rebuilds them.
-//!
-//! In these names, *cold* stands for all of state version 9, which introduced the eviction of cold slabs.
 
 use super::{
     Shard, ValueKey,
@@ -81,7 +79,7 @@ impl Shard {
 impl snapshot::Stored for Shard {
     type Durable = Durable;
     type Objects = Objects;
-    type Cold = (Durable, Objects, Cold, History, Purges, objects::StoredExtras);
+    type Version9 = (Durable, Objects, Cold, History, Purges, objects::StoredExtras);
     type Version10 = (objects::StoredDigests, objects::StoredReplaced, Tier);
     type Version11 = (objects::StoredKeeps, Vec<Ordinal>);
     type Version12 = (StoredReceipts, Charges);
@@ -96,14 +94,14 @@ impl snapshot::Stored for Shard {
         Self { durable, objects: objects.unwrap_or_default(), ..self }
     }
 
-    fn cold_extension(&self) -> Option<impl Serialize> {
+    fn extension_9(&self) -> Option<impl Serialize> {
         if !self.has_entered(StateVersion::V9) {
             return None;
         }
         Some((&self.durable, &self.objects, &self.cold, &self.history, &self.purges, self.objects.stored_extras()))
     }
 
-    fn cold_extended(self, (durable, objects, cold, history, purges, extras): Self::Cold) -> Self {
+    fn extended_9(self, (durable, objects, cold, history, purges, extras): Self::Version9) -> Self {
         Self { durable, objects: objects.with_extras(extras), cold, history, purges, ..self }
     }
 

@@ -2,11 +2,11 @@
 
 use crate::bench::{Bench, GEN, META, SLOT, SPACE, attested, entry};
 use quarry_meta_state::{
-    Directory, SNAPSHOT_COLD, Shard, StateVersion,
+    Directory, Shard, StateVersion,
     directory::DirectoryCommand,
     shard::{
-        Advance, Ages, ColdCommand, ColdVictim, Committed, EvictRefusal, Evicted, GrantPhase, GrantRequest, Mode, Need,
-        Pace, Settings, ShardCommand, ShardOutcome, Shortage, SlabUse, Watermarks, durable::DurableCommand,
+        Advance, Ages, ColdVictim, Committed, EvictRefusal, Evicted, GrantPhase, GrantRequest, Mode, Need, Pace,
+        Settings, ShardCommand, ShardOutcome, Shortage, SlabUse, Version9Command, Watermarks, durable::DurableCommand,
     },
 };
 use quarry_wire::{
@@ -22,7 +22,7 @@ const SLOTS: u64 = 256;
 
 fn cold_bench() -> Bench {
     let mut bench = Bench::new(1);
-    assert_eq!(bench.apply(ShardCommand::Cold(ColdCommand::Enable)), ShardOutcome::Enabled);
+    assert_eq!(bench.apply(ShardCommand::Version9(Version9Command::Enable)), ShardOutcome::Enabled);
     bench
 }
 
@@ -40,7 +40,7 @@ fn full(bench: &mut Bench) -> Vec<GrantId> {
 
 fn evict(bench: &mut Bench, grant: GrantId, leased_until: Option<u64>) -> Result<Evicted, EvictRefusal> {
     let victims = vec![ColdVictim { grant, leased_until: leased_until.map(LogTime) }];
-    match bench.apply(ShardCommand::Cold(ColdCommand::Evict { victims })) {
+    match bench.apply(ShardCommand::Version9(Version9Command::Evict { victims })) {
         ShardOutcome::Evict(mut outcomes) => outcomes.remove(0),
         other => panic!("{other:?}"),
     }
@@ -141,7 +141,7 @@ fn a_seal_that_names_its_abandoned_slots_closes_the_grant() {
     }
     // Slot 2 has a value, slot 3 is still to be committed, and slot 99 does not exist.
     let abandoned = [1, 2, 99].map(SlotIndex).to_vec();
-    let seal = ShardCommand::Cold(ColdCommand::Seal { grant: grant.id, fill: SlotCount(4), abandoned });
+    let seal = ShardCommand::Version9(Version9Command::Seal { grant: grant.id, fill: SlotCount(4), abandoned });
     for _ in 0..2 {
         assert_eq!(bench.apply(seal.clone()), ShardOutcome::Seal(Ok(SlotCount(4))));
         assert_eq!(bench.shard.grant(grant.id).unwrap().phase, GrantPhase::Sealed);
@@ -313,23 +313,23 @@ fn version_9_has_fixed_bytes_and_keeps_the_earlier_versions_apart() {
     for is_durable in [false, true] {
         let bytes = bench.shard.encode();
         let decoded = Shard::decode(&bytes).unwrap();
-        assert_eq!((version(&bytes), decoded.is_durable_enabled()), (SNAPSHOT_COLD, is_durable));
+        assert_eq!((version(&bytes), decoded.is_durable_enabled()), (9, is_durable));
         assert_eq!(decoded, bench.shard);
         bench.apply(ShardCommand::Durable(DurableCommand::Enable));
     }
     let mut directory = Directory::new();
-    directory.apply(LogTime(0), DirectoryCommand::EnableCold);
+    directory.apply(LogTime(0), DirectoryCommand::EnableVersion9);
     let decoded = Directory::decode(&directory.encode()).unwrap();
     assert!(decoded.has_entered(StateVersion::V9) && !decoded.is_objects_enabled());
-    assert_eq!(version(&decoded.encode()), SNAPSHOT_COLD);
+    assert_eq!(version(&decoded.encode()), 9);
 
     let grant = bench.grant(1).id;
     let commands = [
-        ColdCommand::Enable,
-        ColdCommand::Evict { victims: vec![ColdVictim { grant, leased_until: Some(LogTime(7)) }] },
-        ColdCommand::Seal { grant, fill: SlotCount(3), abandoned: vec![SlotIndex(2)] },
+        Version9Command::Enable,
+        Version9Command::Evict { victims: vec![ColdVictim { grant, leased_until: Some(LogTime(7)) }] },
+        Version9Command::Seal { grant, fill: SlotCount(3), abandoned: vec![SlotIndex(2)] },
     ];
-    let encoded = commands.map(|it| quarry_meta_state::entry::encode_command(&ShardCommand::Cold(it)).unwrap());
+    let encoded = commands.map(|it| quarry_meta_state::entry::encode_command(&ShardCommand::Version9(it)).unwrap());
     assert_eq!(encoded, [&[16, 0][..], &[16, 1, 1, 1, 1, 1, 1, 7], &[16, 2, 1, 1, 1, 3, 1, 2]]);
-    assert_eq!(quarry_meta_state::entry::encode_command(&DirectoryCommand::EnableCold).unwrap(), [18]);
+    assert_eq!(quarry_meta_state::entry::encode_command(&DirectoryCommand::EnableVersion9).unwrap(), [18]);
 }

@@ -5,7 +5,7 @@ use crate::bench::{
     region_change, writer,
 };
 use quarry_meta_state::{
-    Entry, EntryError, SNAPSHOT_BASE, SNAPSHOT_SINCE, SNAPSHOT_VERSION, Shard, SnapshotError,
+    Entry, EntryError, SNAPSHOT_SINCE, Shard, SnapshotError, StateVersion,
     directory::{FeedChange, Labels, Policy, SharedDomain, Standing},
     shard::{
         CommitRefusal, Committed, DropRefusal, GrantPhase, GrantRefusal, Mode, Proposed, SealRefusal, ShardCommand,
@@ -410,11 +410,12 @@ fn a_snapshot_with_a_wrong_header_or_body_is_rejected() {
     assert_eq!(Shard::decode(b"QRY"), Err(SnapshotError::NoSnapshot));
     assert_eq!(Shard::decode(&[b"XXXX", &bytes[4..]].concat()), Err(SnapshotError::NoSnapshot));
     let of_version = |other: u16| Shard::decode(&[&bytes[..4], &other.to_le_bytes(), &bytes[6..]].concat());
-    for other in [SNAPSHOT_SINCE - 1, SNAPSHOT_VERSION + 1] {
-        let refused = SnapshotError::Version { since: SNAPSHOT_SINCE, newest: SNAPSHOT_VERSION, found: other };
+    let newest = StateVersion::NEWEST.number();
+    for other in [SNAPSHOT_SINCE - 1, newest + 1] {
+        let refused = SnapshotError::Version { since: SNAPSHOT_SINCE, newest, found: other };
         assert_eq!(of_version(other), Err(refused));
     }
-    for known in SNAPSHOT_SINCE..=SNAPSHOT_BASE {
+    for known in SNAPSHOT_SINCE..=StateVersion::OLDEST.number() {
         assert_eq!(of_version(known).as_ref(), Ok(&bench.shard));
     }
     let directory = quarry_meta_state::Directory::new().encode();

@@ -42,7 +42,7 @@ fn populated() -> Bench {
 #[test]
 fn the_bytes_of_a_known_state_never_change_within_a_version() {
     let bench = populated();
-    // A different hash means that the snapshot format changed, which requires a new storage version.
+    // A different hash means that the snapshot format changed, which requires a new state version.
     assert_eq!(hex::encode(bench.shard.hash()), RECORDED);
 }
 const RECORDED: &str = "9635f006c1fa01045448d6981f8209c0ab6b263e022bb092fbfee78e9b78d27c";

@@ -5,7 +5,7 @@ use proptest::{collection::vec, prelude::*};
 use quarry_meta_state::{
     Shard,
     shard::{
-        ColdCommand, ColdVictim, CommitEntry, CommitRefusal, Committed, Mode, ShardCommand,
+        ColdVictim, CommitEntry, CommitRefusal, Committed, Mode, ShardCommand, Version9Command,
         durable::LoadLimits,
         tier::{Backlog, DiskReport, SpillTarget, SpillTargets, TierCommand, WriteGrace, Writing},
     },
@@ -67,7 +67,7 @@ impl Tiered {
 
     fn evict(&mut self, grant: &Grant) {
         let victims = vec![ColdVictim { grant: grant.id, leased_until: None }];
-        self.bench.apply(ShardCommand::Cold(ColdCommand::Evict { victims }));
+        self.bench.apply(ShardCommand::Version9(Version9Command::Evict { victims }));
     }
 
     fn put_on_disk(&mut self, name: &str) {

@@ -33,7 +33,7 @@ use quarry_meta_state::{
     RequestId, Shard,
     directory::{DirectoryCommand, DirectoryOutcome, Policy},
     shard::{
-        ColdCommand, ShardCommand, ShardOutcome,
+        ShardCommand, ShardOutcome, Version9Command,
         objects::{ObjectCommand, ObjectResult},
     },
 };
@@ -145,7 +145,7 @@ async fn bootstrap(world: &Rc<World>, overwrites: bool) -> Result<(), String> {
             }
             pause(50, 50).await;
         }
-        client.propose(shard, ShardCommand::Cold(ColdCommand::Enable)).await;
+        client.propose(shard, ShardCommand::Version9(Version9Command::Enable)).await;
         // Overwrites differ between the versions, and a cluster may run on either.
         if overwrites && sim::chance(750) {
             client.propose(shard, ShardCommand::EnableVersion10).await;

@@ -5,7 +5,7 @@
 
 use crate::{ClusterArgs, configured_metas};
 use quarry_admin as admin;
-use quarry_meta::SNAPSHOT_VERSION;
+use quarry_meta::StateVersion;
 use quarry_proto::v1;
 use quarry_tools_common::{
     exit::{Failure, Format},
@@ -29,9 +29,10 @@ pub(crate) async fn run(target: &ClusterArgs, format: Format) -> Result<ExitCode
     // A node of an older build only replies that it does not know the call.
     let explain = |error: admin::CallError| Failure::from(error).hint(HINT);
     let version = admin::finish_upgrade(&trust, &metas, target.timeout).await.map_err(explain)?;
-    if version < u32::from(SNAPSHOT_VERSION) {
+    let newest = StateVersion::NEWEST.number();
+    if version < u32::from(newest) {
         stderr::line(format_args!(
-            "warning: the leader runs an older release than this program; for state version {SNAPSHOT_VERSION}, {HINT}"
+            "warning: the leader runs an older release than this program; for state version {newest}, {HINT}"
         ));
     }
     line(match format {

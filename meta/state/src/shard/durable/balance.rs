@@ -1,14 +1,17 @@
-//! Moves copies from full journals to emptier ones. State version 9 adds the command.
+//! Evens out the data nodes' disks, by moving copies of durable values from full ones to emptier ones.
 //!
-//! A move is a repair whose offer also names the copy to give up. One command lists the new copy and orders the old
-//! one forgotten, so the value never has fewer copies (*Durable means durable*). The shard keeps no record of a planned
-//! move: if that command does not come, the new copy is surplus like any other.
+//! A data node stores each copy as a *page* in its *journal*, a log on its disk. The shard *lists* a page when it
+//! records that the node has that copy. A move, which needs state version 9, has three steps:
 //!
-//! Moves cannot oscillate. The planner counts listed bytes, which change with that same command, and every move leaves
+//! 1. The shard's leader plans it ([`Shard::plan_page_moves`]), and has the page copied as for the repair of a lost one.
+//! 2. The target node writes the page to its journal, and announces it in its next [`Report`].
+//! 3. One command ([`MovedPages`]) lists the new page and orders the source node to delete the old one. So the value
+//!    never has fewer copies (*Durable means durable*).
+//!
+//! The shard keeps no record of a planned move. If step 3 never happens, the new page is deleted like any surplus copy.
+//!
+//! Moves cannot oscillate. The planner counts listed bytes, which change on both nodes in step 3, and every move leaves
 //! its source at least as full as its target.
-//!
-//! A value's [`Spread`] is its wanted number of copies and its holders. Many values share one, so the planner examines
-//! the spreads before it scans any values.
 
 use super::{
     PlannedRepair, Report,
@@ -17,7 +20,7 @@ use super::{
 };
 use crate::{
     Feature,
-    shard::{ColdCommand, Shard, ShardCommand},
+    shard::{Shard, ShardCommand, Version9Command},
 };
 use quarry_wire::{
     ids::{Incarnation, NodeId},
@@ -81,26 +84,31 @@ pub struct BalanceLimits {
 /// The pages of a report that take the place of copies on other nodes.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct MovedPages {
+    /// The target of the moves.
     node: NodeId,
+    /// The process of that node that sent the report.
     incarnation: Incarnation,
+    /// The number of the report.
     sequence: u64,
     /// By the node that gives up its copy.
     pages: BTreeMap<NodeId, Vec<Page>>,
 }
 
 impl MovedPages {
-    /// The command to apply before `report`, if that offers a page for which `source_of` knows a move.
+    /// The command to apply before `report`, if that announces the page of a move. `source_of` returns the source
+    /// node of a page that the leader is moving.
     pub fn command(report: &Report, source_of: impl Fn(&PageName) -> Option<NodeId>) -> Option<ShardCommand> {
         let mut pages: BTreeMap<NodeId, Vec<Page>> = BTreeMap::new();
         for (source, page) in report.offered.iter().filter_map(|page| Some((source_of(&page.name)?, page))) {
             pages.entry(source).or_default().push(page.clone());
         }
-        let Report { node, incarnation, sequence, .. } = *report;
         if pages.is_empty() {
             return None;
         }
+
+        let Report { node, incarnation, sequence, .. } = *report;
         let moved = Self { node, incarnation, sequence, pages };
-        Some(ShardCommand::Cold(ColdCommand::MovePages(moved)))
+        Some(ShardCommand::Version9(Version9Command::MovePages(moved)))
     }
 }
 
@@ -123,15 +131,20 @@ impl Shard {
     /// Carries out the moves that are still safe. The report itself decides about the other pages.
     pub(in crate::shard) fn move_pages(&mut self, moved: &MovedPages) {
         let target = moved.node;
+        // A repeated or outdated report may name pages that the target no longer has.
         if !self.is_next_report(target, moved.incarnation, moved.sequence) {
             return;
         }
+
         for (source, pages) in &moved.pages {
             for Page { name, content } in pages {
+                // Since the plan, the value may have been deleted, or its copies may have changed.
                 let Some(value) = self.value_of(name).filter(|value| value.content == *content) else { continue };
-                if self.is_ordered(target, name) || !self.journal_view().may_move(&value.spread(), *source, target) {
+                let target_must_delete = self.is_ordered(target, name);
+                if target_must_delete || !self.journal_view().may_move(&value.spread(), *source, target) {
                     continue;
                 }
+
                 let old = value.page(&key_of(name), value.copy_on(*source).expect("the source's copy counts"));
                 self.list_page(target, name);
                 self.order_forget(*source, old.name);
@@ -143,26 +156,37 @@ impl Shard {
 impl JournalView<'_> {
     /// Implements [`Shard::plan_page_moves`].
     fn plan_page_moves(&self, limits: &BalanceLimits, shard_count: u64) -> Vec<PlannedRepair> {
+        // A node takes part once it has reported its whole journal, and not while it is drained.
         let mut journals = limits.journals.clone();
         journals.retain(|node, _| self.is_recovered(*node) && !self.memory.is_drained(*node));
         if !is_uneven(&journals) {
             return Vec::new();
         }
+
+        // A value's spread is its wanted number of copies and the nodes that have one. Many values share a spread, so
+        // the spreads show cheaply whether a scan of the values can find a move.
         let spreads = self.durable.catalog.spreads().map(|(spread, _)| spread);
         let movable: BTreeSet<&Spread> = spreads.filter(|it| self.route(it, 0, &journals).is_some()).collect();
+        if movable.is_empty() {
+            return Vec::new();
+        }
+
         let mut plan = Vec::new();
         let mut planned_bytes = 0;
-        for (key, value) in self.durable.catalog.values().iter().take_while(|_| !movable.is_empty()) {
+        for (key, value) in self.durable.catalog.values() {
             // The other shards see the same journals, and move as much at the same time.
             let bytes = record_bytes(key, value);
             let of_all_shards = bytes * shard_count;
             let route = movable.get(&value.spread()).and_then(|spread| self.route(spread, of_all_shards, &journals));
             let Some((source, target)) = route else { continue };
+
             let page = value.page(key, value.copy_on(source).expect("a route starts at a holder"));
-            // The page's write grant may still add a copy, so its holders are not final.
+            // The put that wrote the value may still add a copy, so its nodes are not final.
             if journals.keys().any(|node| self.awaited_holder(*node, &page.name).is_some()) {
                 continue;
             }
+
+            // Later choices must see this move, or all would pick the same target.
             journals.entry(source).and_modify(|it| *it = it.without(of_all_shards));
             journals.entry(target).and_modify(|it| *it = it.with(of_all_shards));
             plan.push(PlannedRepair { source, page, target });
@@ -174,7 +198,7 @@ impl JournalView<'_> {
         plan
     }
 
-    /// The fullest holder that should give up a copy of `bytes`, and the emptiest node that may take it.
+    /// The fullest node that should give up a copy of `bytes`, and the emptiest node that may take it.
     fn route(&self, spread: &Spread, bytes: u64, journals: &BTreeMap<NodeId, JournalUse>) -> Option<(NodeId, NodeId)> {
         let holders = spread.copies.iter().filter_map(|(node, _)| journals.get_key_value(node));
         let pairs = holders.flat_map(|source| journals.iter().map(move |target| (source, target)));
@@ -186,17 +210,28 @@ impl JournalView<'_> {
             .map(|((source, _), (target, _))| (*source, *target))
     }
 
-    /// Whether a value has all its copies, and keeps their number and failure domains if `target` replaces `source`.
+    /// Whether a value stays as safe as it should be if a copy on `target` replaces the one on `source`.
     fn may_move(&self, spread: &Spread, source: NodeId, target: NodeId) -> bool {
+        // After a rollback of the meta nodes' folders, the records are no proof that a copy can be deleted.
+        if self.has_lost_history {
+            return false;
+        }
+
+        // A value that lacks copies needs a repair first. Only the copies that the shard can rely on count.
         let counted =
             || spread.copies.iter().filter(|(node, round)| self.is_counted(*node, *round)).map(|(node, _)| *node);
+        if counted().count() < usize::from(spread.wanted) || !counted().any(|node| node == source) {
+            return false;
+        }
+
+        let target_has_copy = spread.copies.iter().any(|(node, _)| *node == target);
+        if target_has_copy || self.is_evacuating(target) {
+            return false;
+        }
+
+        // The move must not put more copies into one failure domain, such as a host or a rack.
         let staying = || counted().filter(|node| *node != source);
-        counted().count() >= usize::from(spread.wanted)
-            && counted().any(|node| node == source)
-            && spread.copies.iter().all(|(node, _)| *node != target)
-            && !self.is_evacuating(target)
-            && !self.has_lost_history
-            && self.memory.shared_by(target, staying()) <= self.memory.shared_by(source, staying())
+        self.memory.shared_by(target, staying()) <= self.memory.shared_by(source, staying())
     }
 }
 

@@ -259,7 +259,7 @@ impl Shard {
         watermarks_of(self.supports(Feature::ColdEviction), self.memory.lent_bytes(), configured, pace)
     }
 
-    /// The slabs to evict by [`crate::shard::ColdCommand::Evict`], in order. Memory in `draining` extents is of no use to
+    /// The slabs to evict by [`crate::shard::Version9Command::Evict`], in order. Memory in `draining` extents is of no use to
     /// writers.
     ///
     /// `rates` has the bytes per second granted on single nodes. A node's watermarks follow its own rate if that exceeds

@@ -4,7 +4,7 @@ use super::fixture::Cluster;
 use quarry_meta_state::{
     directory::{Labels, Standing},
     shard::{
-        ColdCommand, ShardCommand,
+        ShardCommand, Version9Command,
         durable::{BalanceLimits, JournalUse, MovedPages, PlannedRepair, Report, Verdict},
     },
 };
@@ -13,7 +13,7 @@ use quarry_wire::{ids::NodeId, page::Page};
 /// A cluster of state version 9 whose first two nodes hold `values` values.
 fn filled(nodes: u64, values: u64) -> Cluster {
     let mut cluster = Cluster::new(nodes, 2);
-    cluster.apply(ShardCommand::Cold(ColdCommand::Enable));
+    cluster.apply(ShardCommand::Version9(Version9Command::Enable));
     for number in 0..values {
         cluster.put(&format!("{number:02}"), 1, &[1, 2]);
     }
@@ -79,7 +79,7 @@ fn nothing_moves_before_state_version_9_or_to_a_node_that_is_drained_or_recoveri
     old.put("00", 1, &[1, 2]);
     old.put("01", 1, &[1, 2]);
     assert_eq!(plan(&old, &[2, 2, 9]), []);
-    old.apply(ShardCommand::Cold(ColdCommand::Enable));
+    old.apply(ShardCommand::Version9(Version9Command::Enable));
     assert_ne!(plan(&old, &[2, 2, 9]), []);
 
     let mut cluster = filled(4, 4);

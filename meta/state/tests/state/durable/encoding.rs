@@ -47,7 +47,7 @@ fn the_bytes_of_a_known_state_of_version_7_never_change() {
     let bytes = cluster.shard.encode();
     assert_eq!(Shard::decode(&bytes).unwrap(), cluster.shard);
     assert!((0..bytes.len()).all(|kept| Shard::decode(&bytes[..kept]).is_err()));
-    // A different hash means that the snapshot format changed, which requires a new storage version.
+    // A different hash means that the snapshot format changed, which requires a new state version.
     assert_eq!(hex::encode(cluster.shard.hash()), "af56fb9f55c669ec4b36887882436f2aa14ed260a5cf03f9a9cc0ff686f0de52");
 }
 

@@ -9,7 +9,7 @@ use quarry_meta_state::{
     Directory, Entry, RequestId, Shard, StateVersion,
     directory::{DirectoryCommand, DirectoryOutcome, Policy, namespaces::NamespaceRefusal},
     shard::{
-        ColdCommand, ShardCommand,
+        ShardCommand, Version9Command,
         objects::{ObjectCommand, ObjectId, OriginRequest},
     },
 };
@@ -60,7 +60,7 @@ fn the_directory_writes_version_6_until_its_first_namespace_of_objects() {
     let decoded = Directory::decode(&bytes).unwrap();
     assert_eq!((bytes[4], Vec::from_iter(decoded.object_policies())), (8, vec![(saved, &objects)]));
     assert_eq!(decoded.namespace(saved).unwrap().policy.class, Class::Durable);
-    // A different hash means that the snapshot format changed, which requires a new storage version.
+    // A different hash means that the snapshot format changed, which requires a new state version.
     assert_eq!(hex::encode(decoded.hash()), "fff02a2312527060dd890f0793aa36a0b16c5a8577bc4a24dd54a77ec4d2be05");
 }
 
@@ -83,7 +83,7 @@ fn the_bytes_of_a_known_state_of_version_8_never_change() {
     store.write(&open, 0, LENGTH).unwrap();
     let bytes = store.shard.encode();
     assert!((0..bytes.len()).all(|kept| Shard::decode(&bytes[..kept]).is_err()));
-    // A different hash means that the snapshot format changed, which requires a new storage version.
+    // A different hash means that the snapshot format changed, which requires a new state version.
     assert_eq!(hex::encode(store.shard.hash()), "d1d6a51f4bb6b45ffdd4aee947d0a775569a1356bf4e36bfc2cdc63a0dd5e2c4");
 }
 
@@ -105,7 +105,7 @@ fn version_9_keeps_the_first_identity_of_a_folder_and_exempts_only_older_namespa
     bench.apply(identify("early"));
     assert!(bench.directory.folder_identity("saved").is_none());
     assert!(!bench.directory.requires_create_once(NamespaceId(1)));
-    let enable = || DirectoryCommand::EnableCold;
+    let enable = || DirectoryCommand::EnableVersion9;
     for command in [enable(), create(2, "new", &objects), enable(), identify("first"), identify("second")] {
         bench.apply(command);
     }
@@ -118,7 +118,7 @@ fn version_9_keeps_the_first_identity_of_a_folder_and_exempts_only_older_namespa
 fn version_10_only_appends_and_keeps_digests_until_the_delete_also_through_resharding() {
     let (mut store, stated) = (Store::new(), id("stated", 1));
     let plain = store.put("plain", 1, Never, None);
-    store.apply(ShardCommand::Cold(ColdCommand::Enable));
+    store.apply(ShardCommand::Version9(Version9Command::Enable));
     let before = store.shard.encode();
     store.apply(ShardCommand::EnableVersion10);
     let after = store.shard.encode();

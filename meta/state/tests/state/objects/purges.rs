@@ -126,7 +126,7 @@ impl Namespaces {
         let mut new = Self { bench: DirectoryBench::new(0), requests: 0 };
         assert_eq!(new.create(), Ok(SPACE));
         assert_eq!(new.delete(false), Err(NamespaceRefusal::OldVersion));
-        new.bench.apply(DirectoryCommand::EnableCold);
+        new.bench.apply(DirectoryCommand::EnableVersion9);
         new
     }
 

@@ -1,0 +1,70 @@
+//! The table of state versions. Code, tests and documents name a version by its number.
+//!
+//! A state version fixes the layout of snapshots and the set of commands. `features.rs` lists the behaviours that each
+//! one allows, and `docs/internals/formats.md` describes the layouts and how to add a version.
+
+/// A state version that this build can replicate. Each includes the earlier ones.
+///
+/// A cluster enters versions 7 and 8 when it first needs them. It enters the later ones at its bootstrap, or at the end
+/// of an upgrade.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum StateVersion {
+    /// The version of release f06f9ad.
+    V6,
+    /// The version of commit c8f53eb, which was not released.
+    V7,
+    /// The version of release 5d360e5.
+    V8,
+    /// The version of release 798b3f3d.
+    V9,
+    /// The version of release 0.2.0.
+    V10,
+    /// The version of release 0.3.0.
+    V11,
+    /// The version of release 0.4.0.
+    V12,
+}
+
+struct Row {
+    number: u16,
+    storage_version: u32,
+    adds: &'static str,
+}
+
+impl StateVersion {
+    /// The version of a state to which no command of a later version was applied.
+    pub const OLDEST: Self = Self::V6;
+    /// The version of a new cluster.
+    pub const NEWEST: Self = Self::V12;
+
+    const fn row(self) -> Row {
+        match self {
+            Self::V6 => Row { number: 6, storage_version: 1, adds: "cache values" },
+            Self::V7 => Row { number: 7, storage_version: 2, adds: "durable values" },
+            Self::V8 => Row { number: 8, storage_version: 3, adds: "objects" },
+            Self::V9 => Row { number: 9, storage_version: 4, adds: "fast evictions" },
+            Self::V10 => Row { number: 10, storage_version: 5, adds: "the digests of objects" },
+            Self::V11 => Row { number: 11, storage_version: 6, adds: "TTLs that wait for markers" },
+            Self::V12 => Row { number: 12, storage_version: 7, adds: "limits on metadata" },
+        }
+    }
+
+    /// The number that stands for this version in snapshots, on links and in messages.
+    #[must_use]
+    pub const fn number(self) -> u16 {
+        self.row().number
+    }
+
+    /// The storage version of a meta node's folder that may hold this state version. Its files keep their format:
+    /// a higher number only makes older builds refuse the folder before they replay its log.
+    #[must_use]
+    pub const fn storage_version(self) -> u32 {
+        self.row().storage_version
+    }
+
+    /// The main addition of this version, as a plural noun for messages.
+    #[must_use]
+    pub const fn adds(self) -> &'static str {
+        self.row().adds
+    }
+}
