@@ -1,7 +1,8 @@
 //! The steps to state versions 7 to 12.
 //!
-//! The ignored tests run a release of one of the versions 6 to 11 beside this build. The variables in `Build::binary` name
-//! the folders of their `quarry` and `raft-admin`; `cargo xtask upgrade` builds them and runs these tests.
+//! Each ignored test runs the release of one earlier state version beside this build. `QUARRY_V6_BINARIES` to
+//! `QUARRY_V11_BINARIES` name the folders of their `quarry` and `raft-admin`. `cargo xtask upgrade` builds them, and
+//! selects the tests of a release by the `version_N` in their names.
 
 use crate::{
     restores::{path, restore, wait_for_orphans},
@@ -30,35 +31,25 @@ use tempfile::TempDir;
 
 const BYTES: usize = 3_000;
 
-#[derive(Clone, Copy)]
+/// This build, or the earlier one whose newest state version has that number.
+#[derive(Clone, Copy, Debug)]
 enum Build {
-    /// State version 6.
-    Old,
-    /// State version 7.
-    Durable,
-    /// State version 8.
-    Objects,
-    /// State version 9.
-    Cold,
-    /// State version 10.
-    Tier,
-    /// State version 11: release 0.3.0.
+    V6,
+    V7,
+    V8,
+    V9,
+    V10,
     V11,
     New,
 }
 
 impl Build {
     fn binary(self, name: &str) -> PathBuf {
-        let in_folder = |variable| Path::new(&std::env::var_os(variable).expect("run cargo xtask upgrade")).join(name);
-        match self {
-            Self::Old => in_folder("QUARRY_OLD_BINARIES"),
-            Self::Durable => in_folder("QUARRY_DURABLE_BINARIES"),
-            Self::Objects => in_folder("QUARRY_OBJECTS_BINARIES"),
-            Self::Cold => in_folder("QUARRY_COLD_BINARIES"),
-            Self::Tier => in_folder("QUARRY_TIER_BINARIES"),
-            Self::V11 => in_folder("QUARRY_V11_BINARIES"),
-            Self::New => built_binary().unwrap().with_file_name(name),
+        if matches!(self, Self::New) {
+            return built_binary().unwrap().with_file_name(name);
         }
+        let folder = std::env::var_os(format!("QUARRY_{self:?}_BINARIES")).expect("run cargo xtask upgrade");
+        Path::new(&folder).join(name)
     }
 
     async fn run(self, cluster: &TestCluster, tool: &str, args: &[&str]) -> CommandOutput {
@@ -111,7 +102,7 @@ impl Installation {
 
     /// Starts an empty meta node of the old build and tries to add it as a learner.
     async fn add_old_meta(&self, cluster: &mut TestCluster) -> (Member, CommandOutput) {
-        self.install(Build::Old);
+        self.install(Build::V6);
         let (meta, address) = cluster.add_meta().unwrap();
         let (node, address) = (meta.node().0.to_string(), address.to_string());
         let output = soon("the new node answers", async || {
@@ -164,8 +155,8 @@ async fn the_first_durable_namespace_survives_the_loss_of_the_leader() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs the old release: cargo xtask upgrade"]
-async fn one_rolling_update_enables_durable_values() {
-    let (installation, mut cluster) = Installation::start(Build::Old, 3).await;
+async fn one_rolling_update_from_version_6_enables_durable_values() {
+    let (installation, mut cluster) = Installation::start(Build::V6, 3).await;
     let (_client, cache) = cluster.namespace().await;
     let (written, updated) = (Cell::new(0), Cell::new(false));
     let traffic = async {
@@ -180,7 +171,7 @@ async fn one_rolling_update_enables_durable_values() {
         for (node, build, refusal) in [
             (1, Build::New, Some("update node-2")),
             (2, Build::New, Some("update node-3")),
-            (1, Build::Old, None),
+            (1, Build::V6, None),
             (3, Build::New, Some("update node-1")),
             (1, Build::New, None),
         ] {
@@ -215,10 +206,10 @@ async fn one_rolling_update_enables_durable_values() {
 
     let file = path(&cluster, "greeting");
     fs::write(&file, "hello").unwrap();
-    Build::Old.run(&cluster, "quarry", &["put", "--namespace", name, "greeting", &file]).await.expect_success();
+    Build::V6.run(&cluster, "quarry", &["put", "--namespace", name, "greeting", &file]).await.expect_success();
     crash(&mut cluster).await;
     cluster.wait_recovered(TIMEOUT).await.unwrap();
-    let read = Build::Old.run(&cluster, "quarry", &["get", "--namespace", name, "greeting"]).await;
+    let read = Build::V6.run(&cluster, "quarry", &["get", "--namespace", name, "greeting"]).await;
     assert_eq!(read.stdout, "hello", "{read:?}");
     for number in 0..8 {
         assert_values(&values, [number], BYTES << number).await;
@@ -228,8 +219,8 @@ async fn one_rolling_update_enables_durable_values() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs the old release: cargo xtask upgrade"]
-async fn an_old_learner_blocks_the_upgrade_and_no_old_build_returns_after_it() {
-    let (installation, mut cluster) = Installation::start(Build::Old, 1).await;
+async fn a_learner_of_version_6_blocks_the_upgrade_and_no_old_build_returns_after_it() {
+    let (installation, mut cluster) = Installation::start(Build::V6, 1).await;
     let voter = Member::Meta(1);
     installation.restart(&mut cluster, voter, Build::New).await;
     let (learner, added) = installation.add_old_meta(&mut cluster).await;
@@ -256,11 +247,11 @@ async fn wait_for_log(cluster: &TestCluster, member: Member, text: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs the old release: cargo xtask upgrade"]
-async fn a_backup_of_the_old_build_restores_after_the_upgrade() {
-    let (installation, mut cluster) = Installation::start(Build::Old, 1).await;
+async fn a_backup_of_version_6_restores_after_the_upgrade() {
+    let (installation, mut cluster) = Installation::start(Build::V6, 1).await;
     let (_client, cache) = cluster.namespace().await;
     let backup = path(&cluster, "backup");
-    Build::Old.run(&cluster, "raft-admin", &["snapshot", "save", &backup]).await.expect_success();
+    Build::V6.run(&cluster, "raft-admin", &["snapshot", "save", &backup]).await.expect_success();
     // The data nodes may also be updated first.
     for member in [FIRST, SECOND, THIRD, Member::Meta(1)] {
         installation.restart(&mut cluster, member, Build::New).await;
@@ -281,11 +272,11 @@ async fn a_backup_of_the_old_build_restores_after_the_upgrade() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs the old release: cargo xtask upgrade"]
-async fn a_cluster_with_durable_values_can_be_rolled_back_until_it_has_objects() {
-    let (installation, mut cluster) = Installation::start(Build::Durable, 3).await;
+async fn a_cluster_of_version_7_can_be_rolled_back_until_it_has_objects() {
+    let (installation, mut cluster) = Installation::start(Build::V7, 3).await;
     let (client, values) = durable(&cluster, 2).await;
     let first = Member::Meta(1);
-    for (round, build) in (0..).zip([Build::New, Build::Durable, Build::New]) {
+    for (round, build) in (0..).zip([Build::New, Build::V7, Build::New]) {
         installation.restart(&mut cluster, first, build).await;
         transfer_all(&cluster, first).await;
         // Enough entries for a snapshot, which the next build reads.
@@ -315,20 +306,20 @@ async fn a_cluster_with_durable_values_can_be_rolled_back_until_it_has_objects()
     })
     .await;
     cluster.kill(first, Signal::TERM).await.unwrap();
-    installation.install(Build::Durable);
+    installation.install(Build::V7);
     cluster.restart(first).unwrap();
     wait_for_log(&cluster, first, "found storage version 3").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs the old release: cargo xtask upgrade"]
-async fn a_cluster_with_objects_can_be_rolled_back_until_its_upgrade_is_finished() {
-    let (installation, mut cluster) = Installation::start(Build::Objects, 3).await;
+async fn a_cluster_of_version_8_can_be_rolled_back_until_its_upgrade_is_finished() {
+    let (installation, mut cluster) = Installation::start(Build::V8, 3).await;
     let (client, values) = durable(&cluster, 2).await;
     let objects = client.create_objects(ObjectsSpec::new("saved")).await.unwrap();
     objects.put("greeting", "hello").await.unwrap();
     let first = Member::Meta(1);
-    for (round, build) in (0..).zip([Build::New, Build::Objects, Build::New]) {
+    for (round, build) in (0..).zip([Build::New, Build::V8, Build::New]) {
         installation.restart(&mut cluster, first, build).await;
         transfer_all(&cluster, first).await;
         for number in round * 60..(round + 1) * 60 {
@@ -351,20 +342,20 @@ async fn a_cluster_with_objects_can_be_rolled_back_until_its_upgrade_is_finished
     cluster.assert_converged().await;
 
     cluster.kill(first, Signal::TERM).await.unwrap();
-    installation.install(Build::Objects);
+    installation.install(Build::V8);
     cluster.restart(first).unwrap();
     wait_for_log(&cluster, first, "found storage version 7").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs the old release: cargo xtask upgrade"]
-async fn the_released_client_and_its_objects_work_in_an_upgraded_and_encrypted_cluster() {
-    let (installation, mut cluster) = Installation::start(Build::Objects, 1).await;
+async fn the_client_and_the_objects_of_version_8_work_in_an_upgraded_and_encrypted_cluster() {
+    let (installation, mut cluster) = Installation::start(Build::V8, 1).await;
     let client = cluster.client_with(Options { timeout: TIMEOUT, ..Options::default() }).await;
     client.create_objects(ObjectsSpec::new("saved")).await.unwrap();
     let (file, text) = (path(&cluster, "model"), "weights\n".repeat(1_200_000));
     fs::write(&file, &text).unwrap();
-    Build::Objects.run(&cluster, "quarry", &["cp", &file, "quarry://saved/old"]).await.expect_success();
+    Build::V8.run(&cluster, "quarry", &["cp", &file, "quarry://saved/old"]).await.expect_success();
 
     let members = cluster.members();
     for member in &members {
@@ -381,8 +372,8 @@ async fn the_released_client_and_its_objects_work_in_an_upgraded_and_encrypted_c
 
     let objects = client.objects("saved").await.unwrap();
     assert!(objects.get("old").await.unwrap().unwrap() == text);
-    Build::Objects.run(&cluster, "quarry", &["cp", &file, "quarry://saved/new"]).await.expect_success();
-    let old_get = async |key| Build::Objects.run(&cluster, "quarry", &["get", "--namespace", "saved", key]).await;
+    Build::V8.run(&cluster, "quarry", &["cp", &file, "quarry://saved/new"]).await.expect_success();
+    let old_get = async |key| Build::V8.run(&cluster, "quarry", &["get", "--namespace", "saved", key]).await;
     assert!(old_get("old").await.stdout == text && old_get("new").await.stdout == text);
 
     client.set_namespace("saved", NamespaceChange::new().overwrite(true)).await.unwrap();
@@ -401,7 +392,7 @@ async fn the_released_client_and_its_objects_work_in_an_upgraded_and_encrypted_c
     let settings = fs::read_to_string(&config).unwrap();
     let others = settings.lines().filter(|line| !line.contains("encryption") && !line.contains("master_key"));
     fs::write(&config, others.collect::<Vec<_>>().join("\n")).unwrap();
-    installation.install(Build::Objects);
+    installation.install(Build::V8);
     cluster.restart(FIRST).unwrap();
     wait_for_log(&cluster, FIRST, "expected storage version 1").await;
 }
@@ -409,7 +400,7 @@ async fn the_released_client_and_its_objects_work_in_an_upgraded_and_encrypted_c
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs the old release: cargo xtask upgrade"]
 async fn a_cluster_of_version_9_drops_digests_and_can_be_rolled_back_until_its_upgrade_is_finished() {
-    let (installation, mut cluster) = Installation::start(Build::Cold, 3).await;
+    let (installation, mut cluster) = Installation::start(Build::V9, 3).await;
     let client = cluster.client_with(Options { timeout: TIMEOUT, ..Options::default() }).await;
     let objects = client.create_objects(ObjectsSpec::new("saved")).await.unwrap();
     let digests = Digests::new().with(DigestKind::Md5, &[7; 16]);
@@ -417,7 +408,7 @@ async fn a_cluster_of_version_9_drops_digests_and_can_be_rolled_back_until_its_u
     let upload = objects.begin_multipart("parts").await.unwrap();
     let first = Member::Meta(1);
     let mut parts = Vec::new();
-    for (round, build) in (1..).zip([Build::New, Build::Cold, Build::New]) {
+    for (round, build) in (1..).zip([Build::New, Build::V9, Build::New]) {
         installation.restart(&mut cluster, first, build).await;
         transfer_all(&cluster, first).await;
         // Enough entries for a snapshot, which the next build reads.
@@ -434,7 +425,7 @@ async fn a_cluster_of_version_9_drops_digests_and_can_be_rolled_back_until_its_u
     assert!(parts.iter().all(|part| part.attempt.is_none()));
     assert_finish_refused(&cluster).await;
     let backup = path(&cluster, "backup");
-    Build::Cold.run(&cluster, "raft-admin", &["snapshot", "save", &backup]).await.expect_success();
+    Build::V9.run(&cluster, "raft-admin", &["snapshot", "save", &backup]).await.expect_success();
     for member in [Member::Meta(2), Member::Meta(3), FIRST, SECOND, THIRD] {
         installation.restart(&mut cluster, member, Build::New).await;
     }
@@ -454,12 +445,12 @@ async fn a_cluster_of_version_9_drops_digests_and_can_be_rolled_back_until_its_u
     transfer_all(&cluster, first).await;
     assert_eq!(objects.stat("new/0").await.unwrap().unwrap().digests, digests);
     for (key, text) in [("1/0", "1/0"), ("new/0", "new/0"), ("parts", "old old old new")] {
-        assert_eq!(Build::Cold.run(&cluster, "quarry", &["get", "--namespace", "saved", key]).await.stdout, text);
+        assert_eq!(Build::V9.run(&cluster, "quarry", &["get", "--namespace", "saved", key]).await.stdout, text);
     }
     cluster.assert_converged().await;
 
     cluster.kill(first, Signal::TERM).await.unwrap();
-    installation.install(Build::Cold);
+    installation.install(Build::V9);
     cluster.restart(first).unwrap();
     wait_for_log(&cluster, first, "found storage version 7").await;
 
@@ -474,7 +465,7 @@ async fn a_cluster_of_version_9_drops_digests_and_can_be_rolled_back_until_its_u
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs the old release: cargo xtask upgrade"]
 async fn a_cluster_of_version_10_uploads_checkpoints_through_a_rollback_and_its_upgrade() {
-    let (installation, mut cluster) = Installation::start(Build::Tier, 3).await;
+    let (installation, mut cluster) = Installation::start(Build::V10, 3).await;
     let client = cluster.client_with(Options { timeout: TIMEOUT, ..Options::default() }).await;
     let spec = ObjectsSpec::new("saved").origin("folder://saved".parse().unwrap());
     let objects = client.create_objects(spec.upload(UploadMode::Manual).ttl(Duration::from_secs(3600))).await.unwrap();
@@ -491,7 +482,7 @@ async fn a_cluster_of_version_10_uploads_checkpoints_through_a_rollback_and_its_
     let upload = async |marker| objects.persist(&[marker], TIMEOUT).await.remove(0).unwrap();
     let saved_before = save(0).await;
     let first = Member::Meta(1);
-    for (step, build) in (1..).zip([Build::New, Build::Tier, Build::New]) {
+    for (step, build) in (1..).zip([Build::New, Build::V10, Build::New]) {
         for member in [first, FIRST] {
             installation.restart(&mut cluster, member, build).await;
         }
@@ -503,7 +494,7 @@ async fn a_cluster_of_version_10_uploads_checkpoints_through_a_rollback_and_its_
     }
     assert_finish_refused(&cluster).await;
     let backup = path(&cluster, "backup");
-    Build::Tier.run(&cluster, "raft-admin", &["snapshot", "save", &backup]).await.expect_success();
+    Build::V10.run(&cluster, "raft-admin", &["snapshot", "save", &backup]).await.expect_success();
     for member in [Member::Meta(2), Member::Meta(3), SECOND, THIRD] {
         installation.restart(&mut cluster, member, Build::New).await;
     }
@@ -514,7 +505,7 @@ async fn a_cluster_of_version_10_uploads_checkpoints_through_a_rollback_and_its_
     upload(save(4).await).await;
     installation.restart(&mut cluster, first, Build::New).await;
     transfer_all(&cluster, first).await;
-    let copy = Build::Tier
+    let copy = Build::V10
         .run(&cluster, "quarry", &["cp", "-r", "quarry://saved/0", "quarry://saved/5", "--wait-origin"])
         .await;
     assert!(copy.succeeded(), "{copy:?}");
@@ -523,7 +514,7 @@ async fn a_cluster_of_version_10_uploads_checkpoints_through_a_rollback_and_its_
     cluster.assert_converged().await;
 
     cluster.kill(first, Signal::TERM).await.unwrap();
-    installation.install(Build::Tier);
+    installation.install(Build::V10);
     cluster.restart(first).unwrap();
     wait_for_log(&cluster, first, "found storage version 7").await;
 
@@ -536,8 +527,18 @@ async fn a_cluster_of_version_10_uploads_checkpoints_through_a_rollback_and_its_
 
 #[tokio::test]
 #[ignore = "needs the old release: cargo xtask upgrade"]
-async fn an_engine_that_leases_its_hits_keeps_them_while_older_meta_nodes_are_updated() {
-    for (build, shards) in [(Build::Tier, 1), (Build::Tier, 8), (Build::V11, 1), (Build::V11, 8)] {
+async fn an_engine_keeps_its_leased_hits_while_meta_nodes_of_version_10_are_updated() {
+    assert_leased_hits_survive_update(Build::V10).await;
+}
+
+#[tokio::test]
+#[ignore = "needs the old release: cargo xtask upgrade"]
+async fn an_engine_keeps_its_leased_hits_while_meta_nodes_of_version_11_are_updated() {
+    assert_leased_hits_survive_update(Build::V11).await;
+}
+
+async fn assert_leased_hits_survive_update(build: Build) {
+    for shards in [1, 8] {
         let (installation, mut cluster) = Installation::start_sharded(build, 3, shards).await;
         cluster.patient_client().await.create_namespace(NamespaceSpec::cache("kv")).await.unwrap();
         let mut options = BlockOptions::new("kv");

@@ -6,23 +6,27 @@ use crate::{
     prepare,
     suites::{self, BuildArgs},
 };
+use clap::Args;
 use std::{
     fs,
     path::{Path, PathBuf},
     process::Command,
 };
 
-/// The commits of docs/reference/releases.md, each with the variable that gives the tests the folder of its programs.
-const RELEASES: [(&str, &str); 6] = [
-    ("f06f9ad", "QUARRY_OLD_BINARIES"),
-    ("c8f53eb", "QUARRY_DURABLE_BINARIES"),
-    ("5d360e5", "QUARRY_OBJECTS_BINARIES"),
-    ("798b3f3d", "QUARRY_COLD_BINARIES"),
-    ("539f8d53", "QUARRY_TIER_BINARIES"),
-    ("15063a48", "QUARRY_V11_BINARIES"),
-];
+/// The commit of each earlier release, and its newest state version. That of version 7 was never published.
+const RELEASES: [(&str, u16); 6] =
+    [("f06f9ad", 6), ("c8f53eb", 7), ("5d360e5", 8), ("798b3f3d", 9), ("539f8d53", 10), ("15063a48", 11)];
 /// The programs of a release that the tests start. Each is also the name of its package.
 const PROGRAMS: [&str; 2] = ["quarry", "raft-admin"];
+
+#[derive(Args, Debug)]
+pub(crate) struct UpgradeArgs {
+    /// The releases to build and test. By default, all.
+    #[arg(value_name = "COMMIT", value_parser = RELEASES.map(|(commit, _)| commit))]
+    commits: Vec<String>,
+    #[command(flatten)]
+    build: BuildArgs,
+}
 
 /// Why the task failed.
 #[derive(Debug, thiserror::Error)]
@@ -33,16 +37,26 @@ pub(crate) enum UpgradeError {
     Execute(#[from] ExecuteError),
 }
 
-pub(crate) fn run(root: &Path, args: &BuildArgs) -> Result<String, UpgradeError> {
-    let mut binaries = Vec::new();
-    for (commit, variable) in RELEASES {
-        binaries.push((variable, build_release(root, commit)?));
+pub(crate) fn run(root: &Path, args: &UpgradeArgs) -> Result<String, UpgradeError> {
+    let mut tests = suites::command(root, "durable");
+    tests.arg("--ignored");
+    if args.commits.is_empty() {
+        // A test runs if it matches any filter, so the full run does not depend on the tests' names.
+        tests.arg("upgrade::");
     }
 
-    suites::build(root, args)?;
-    execute("the upgrade tests", suites::command(root, "durable").args(["--ignored", "upgrade::"]).envs(binaries))?;
-    let releases = RELEASES.map(|(commit, _)| commit).join(", ");
-    Ok(format!("clusters of the releases {releases} upgrade to this build"))
+    let mut tested = Vec::new();
+    for (commit, version) in RELEASES {
+        if args.commits.is_empty() || args.commits.iter().any(|chosen| chosen == commit) {
+            tests.env(format!("QUARRY_V{version}_BINARIES"), build_release(root, commit)?);
+            tests.arg(format!("version_{version}_"));
+            tested.push(commit);
+        }
+    }
+
+    suites::build(root, &args.build)?;
+    execute("the upgrade tests", &mut tests)?;
+    Ok(format!("clusters of {} upgrade to this build", tested.join(", ")))
 }
 
 /// Returns the folder of the release's programs, and builds them unless an earlier run has.
