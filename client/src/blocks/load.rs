@@ -153,10 +153,27 @@ fn check_shape(sizes: impl Iterator<Item = usize> + Clone, hit: &Hit) -> Result<
     if stored.clone().eq(wanted.clone()) {
         return Ok(());
     }
-    let stored = format!("{} bytes in {} parts", stored.sum::<u64>(), hit.parts.len());
-    let wanted = format!("{} bytes in {} parts", wanted.clone().sum::<u64>(), wanted.count());
-    let why = format!("a block needs buffers of the sizes that it was stored from: {stored}, not {wanted}");
+
+    let difference = describe_difference(&stored.collect::<Vec<_>>(), &wanted.collect::<Vec<_>>());
+    let why = format!("a block needs buffers of the sizes that it was stored from: {difference}");
     Err(BlockError::Invalid { why })
+}
+
+/// Says how two lists of part sizes differ. Their totals alone may be equal.
+fn describe_difference(stored: &[u64], wanted: &[u64]) -> String {
+    let parts = stored.len();
+    if parts > 1
+        && parts == wanted.len()
+        && let Some(index) = stored.iter().zip(wanted).position(|(stored, wanted)| stored != wanted)
+    {
+        return format!("{} bytes in part {} of {parts}, not {}", stored[index], index + 1, wanted[index]);
+    }
+
+    let shape = |sizes: &[u64]| match sizes {
+        [bytes] => format!("{bytes} bytes in 1 part"),
+        _ => format!("{} bytes in {} parts", sizes.iter().sum::<u64>(), sizes.len()),
+    };
+    format!("{}, not {}", shape(stored), shape(wanted))
 }
 
 /// The result of reading one part.
@@ -226,4 +243,16 @@ async fn read(
         }
     }
     lapsed
+}
+
+#[cfg(test)]
+mod tests {
+    use super::describe_difference;
+
+    #[test]
+    fn the_message_for_wrong_buffers_shows_a_difference_even_if_the_totals_agree() {
+        assert_eq!(describe_difference(&[5, 10, 20], &[5, 20, 10]), "10 bytes in part 2 of 3, not 20");
+        assert_eq!(describe_difference(&[10, 20], &[30]), "30 bytes in 2 parts, not 30 bytes in 1 part");
+        assert_eq!(describe_difference(&[30], &[31]), "30 bytes in 1 part, not 31 bytes in 1 part");
+    }
 }
