@@ -90,7 +90,7 @@ const (
 	StateFailed    State = "failed"
 	StateConflict  State = "conflict" // the origin has another object of this name
 	StateNever     State = "never"
-	StateExpired   State = "expired" // the hold ended before an upload, and the bytes are gone
+	StateExpired   State = "expired" // the TTL ended before an upload, and the bytes are gone
 )
 
 // Stat is the metadata of an object.

@@ -29,7 +29,7 @@ func (n *namespace) HostWrite(
 ) (Stat, error) {
 	size, err := rules.Window(file, offset, size)
 	if err == nil && n.client.config.Socket == "" {
-		err = errors.New("a host write needs Config.Socket")
+		err = errors.New("PutFile needs Config.Socket")
 	}
 	if err != nil {
 		return Stat{}, invalid("host write", key, err)

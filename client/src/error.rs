@@ -115,9 +115,9 @@ pub enum NamespaceError {
         name: String,
     },
     /// The specification is invalid.
-    #[error("{field} must be {expected}, found {found}")]
+    #[error("{} must be {expected}, found {found}", documented_name(field))]
     Invalid {
-        /// The invalid field.
+        /// The original name of the invalid field: `least` for `min_copies`.
         field: String,
         /// The allowed values.
         expected: String,
@@ -244,9 +244,9 @@ pub enum PutError {
     #[error(transparent)]
     Fabric(#[from] FabricError),
     /// A [`PutOptions`](crate::PutOptions) setting is out of range, or the namespace is not durable.
-    #[error("the put option {option} needs {expected}, found {found}")]
+    #[error("the put option {} needs {expected}, found {found}", documented_name(option))]
     InvalidOption {
-        /// The name of the option.
+        /// The original name of the option: `hold` for the TTL.
         option: &'static str,
         /// The requirement.
         expected: &'static str,
@@ -436,6 +436,16 @@ fn waits_for(unsettled: u64, detail: &str) -> String {
 
 pub(crate) fn untrusted(why: &str) -> CallError {
     CallError::Untrusted { why: why.to_owned() }
+}
+
+/// The manual's name for an option, for messages. The fields of errors keep the original, which programs compare.
+pub(crate) fn documented_name(original: &str) -> &str {
+    match original {
+        "hold" => "ttl",
+        "hold_ms" | "the hold in ms" => "ttl in ms",
+        "least" => "min_copies",
+        other => other,
+    }
 }
 
 pub(crate) fn node_list(nodes: &[NodeId]) -> String {

@@ -128,6 +128,9 @@ func TestInvalidArgumentsAreRefused(t *testing.T) {
 		} {
 			fails(t, errorOf(put(objects, "key", "", options)), quarry.ErrInvalid)
 		}
+		if _, err := put(objects, "key", "", quarry.PutOptions{TTL: -1}); !strings.Contains(fmt.Sprint(err), "a TTL") {
+			t.Errorf("the error does not name the TTL: %v", err)
+		}
 		fails(t, errorOf(objects.Get(ctx, "key", quarry.GetOptions{Offset: -1})), quarry.ErrInvalid)
 	})
 }

@@ -166,7 +166,7 @@ impl TryFrom<Spec> for NamespaceSpec {
             name: spec.name,
             class: if spec.durable { Class::Durable } else { Class::Cache },
             copies: number("copies", spec.copies)?,
-            least: spec.least.map(|it| number("least", it)).transpose()?,
+            least: spec.least.map(|it| number("min_copies", it)).transpose()?,
             quota_bytes: spec.quota_bytes.map(|it| number("quota_bytes", it)).transpose()?,
         })
     }

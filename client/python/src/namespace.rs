@@ -159,7 +159,7 @@ impl Terms {
             options = options.copies(arguments::number("copies", copies)?);
         }
         if let Some(hold) = self.hold {
-            options = options.ttl(arguments::seconds("hold", hold)?);
+            options = options.ttl(arguments::seconds("ttl", hold)?);
         }
         Ok(options)
     }

@@ -2,7 +2,6 @@
 
 use crate::{
     arguments::{number, seconds},
-    failure::Exception,
     objects::upload_mode,
 };
 use pyo3::{exceptions::PyTypeError, prelude::*, types::PyDict};
@@ -17,17 +16,16 @@ pub(crate) fn parse(settings: &Bound<'_, PyDict>) -> PyResult<NamespaceChange> {
         let limit = || -> PyResult<Option<u64>> {
             Ok(value.extract::<Option<i128>>()?.map(|it| number(&name, it)).transpose()?)
         };
-        let span = |found: f64| -> Result<Duration, Exception> { seconds(&name, found) };
         change = match name.as_str() {
             "quota_bytes" => change.quota_bytes(limit()?),
             "upload" => change.upload(upload_mode(&value.extract::<String>()?)?),
-            "hold" => change.ttl(value.extract::<Option<f64>>()?.map(span).transpose()?),
+            "hold" => change.ttl(value.extract::<Option<f64>>()?.map(|ttl| seconds("ttl", ttl)).transpose()?),
             "upload_rate" => change.upload_rate(limit()?),
             "overwrite" => change.overwrite(value.extract()?),
             "upload_parts" => change.upload_parts(number(&name, value.extract()?)?),
             "revalidate_after" => change.revalidate_after(match value.extract::<f64>()? {
                 0.0 => Duration::ZERO,
-                period => span(period)?,
+                period => seconds(&name, period)?,
             }),
             _ => return Err(PyTypeError::new_err(format!("set_namespace() got an unexpected setting {name:?}"))),
         };

@@ -4,6 +4,7 @@ import asyncio
 import subprocess
 import uuid
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -84,8 +85,32 @@ def test_options_have_both_of_their_names(client: Client, ttl: str, min_copies: 
 
 
 def test_invalid_options_are_refused_by_their_names(client: Client, namespace: Namespace) -> None:
-    with pytest.raises(TypeError, match="ttl must be a number of seconds"):
-        namespace.put("key", b"", ttl="1h")
-    for invalid in (0, "1"):
-        with pytest.raises(qs.InvalidArgumentError, match="min_copies must be 1 to 3"):
-            client.create_namespace(uuid.uuid4().hex, min_copies=invalid)
+    objects = client.create_objects(uuid.uuid4().hex)
+    for call in (
+        partial(namespace.put, "key", b""),
+        partial(objects.put, "key", b""),
+        partial(client.set_namespace, objects.name),
+        partial(client.create_objects, uuid.uuid4().hex),
+    ):
+        for ttl in ("1h", [1]):
+            with pytest.raises(TypeError, match="ttl must be a number of seconds"):
+                call(ttl=ttl)
+        for ttl in (-1, 0.0001, timedelta(days=31)):
+            with pytest.raises(qs.InvalidArgumentError, match=r"\bttl "):
+                call(ttl=ttl)
+
+    for create in (client.create_namespace, client.create_objects):
+        for invalid in (0, "1", 1.0):
+            with pytest.raises(qs.InvalidArgumentError, match="min_copies must be 1 to 3"):
+                create(uuid.uuid4().hex, min_copies=invalid)
+        with pytest.raises(qs.InvalidArgumentError, match="min_copies must be 1 to 2"):
+            create(uuid.uuid4().hex, copies=2, min_copies=3)
+
+
+def test_stats_have_the_remaining_ttl_under_both_names(client: Client) -> None:
+    for store in (client.create_namespace(uuid.uuid4().hex, durable=True), client.create_objects(uuid.uuid4().hex)):
+        store.put("expiring", b"", ttl=100)
+        store.put("lasting", b"")
+        stat = store.stat("expiring")
+        assert stat.ttl == stat.hold == pytest.approx(100, abs=30)
+        assert store.stat("lasting").ttl is None

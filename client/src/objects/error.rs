@@ -1,7 +1,7 @@
 //! The errors of calls on objects.
 
 use super::types::ObjectStat;
-use crate::error::{CallError, GetError, NamespaceError, PutError, node_list};
+use crate::error::{CallError, GetError, NamespaceError, PutError, documented_name, node_list};
 use quarry_proto::{cause::Cause, refusal::Refusal, v1};
 use quarry_wire::{
     ids::NodeId,
@@ -22,9 +22,9 @@ pub enum ObjectError {
     #[error(transparent)]
     InvalidKey(#[from] ObjectKeyError),
     /// An option or argument is out of range, or does not suit the namespace.
-    #[error("{option} must be {expected}, found {found}")]
+    #[error("{} must be {expected}, found {found}", documented_name(option))]
     InvalidOption {
-        /// The name of the option.
+        /// The original name of the option: `hold` for the TTL.
         option: String,
         /// The requirement.
         expected: String,
@@ -170,7 +170,7 @@ pub enum ObjectError {
         key: ObjectKey,
     },
     /// The object's hold has ended, and the origin does not have this version.
-    #[error("the bytes of {key} are gone: its hold ended in state {state}; delete it and put it again")]
+    #[error("the bytes of {key} are gone: its TTL ended in state {state}; delete it and put it again")]
     Expired {
         /// The key.
         key: ObjectKey,

@@ -334,6 +334,12 @@ mod tests {
     }
 
     #[test]
+    fn the_message_for_an_invalid_ttl_says_ttl() {
+        let error = ObjectsSpec::new("saved").ttl(Duration::ZERO).check().unwrap_err();
+        assert_eq!(error.to_string(), "ttl must be a duration from 1 ms to 30 days, found 0ns");
+    }
+
+    #[test]
     fn a_put_waits_for_the_origin_only_with_upload_auto() {
         let policy = ObjectPolicy::new(Some("folder://saved".parse().unwrap()));
         let waiting = ObjectOptions::new().wait_for_origin(Duration::MAX);

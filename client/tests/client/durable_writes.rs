@@ -37,6 +37,9 @@ async fn options_out_of_range_or_for_a_cache_are_refused_before_any_grant() {
         let values = namespace.with_put_options(options);
         for error in [values.put("key", "value").await.unwrap_err(), values.reserve("key", 5).await.unwrap_err()] {
             assert!(matches!(error, PutError::InvalidOption { option, .. } if option == name), "{error}");
+            // The field keeps its released value, and the message has the manual's name.
+            let documented = if name == "hold" { "ttl" } else { name };
+            assert!(error.to_string().starts_with(&format!("the put option {documented} needs")), "{error}");
         }
     }
     assert!(fake.grants().is_empty());

@@ -33,15 +33,15 @@ func NewKey(key string) error {
 }
 
 // Options checks the scalar options of a put.
-func Options(copies int, upload string, hold, wait time.Duration, contentType string) error {
+func Options(copies int, upload string, ttl, wait time.Duration, contentType string) error {
 	const day = 24 * time.Hour
 	switch {
 	case copies < 0 || copies > 3:
 		return fmt.Errorf("copies must be 1 to 3, found %d", copies)
 	case upload != "" && upload != "auto" && upload != "manual" && upload != "never":
 		return fmt.Errorf("upload must be auto, manual or never, found %q", upload)
-	case hold < 0 || hold > 30*day:
-		return fmt.Errorf("a hold lasts up to 30 days, found %v", hold)
+	case ttl < 0 || ttl > 30*day:
+		return fmt.Errorf("a TTL lasts up to 30 days, found %v", ttl)
 	case wait < 0 || wait > day:
 		return fmt.Errorf("a wait for the origin lasts up to a day, found %v", wait)
 	case len(contentType) > 256 || !isHeaderValue(contentType):
@@ -110,7 +110,7 @@ func Window(file *os.File, offset, size int64) (int64, error) {
 		return 0, err
 	}
 	if !info.Mode().IsRegular() {
-		return 0, errors.New("a host write needs a regular file or memfd: use Put for a stream")
+		return 0, errors.New("PutFile needs a regular file or memfd: use Put for a stream")
 	}
 	if offset < 0 || offset > info.Size() || size < -1 || size > info.Size()-offset {
 		return 0, fmt.Errorf("the file has %d bytes, found offset %d and size %d", info.Size(), offset, size)

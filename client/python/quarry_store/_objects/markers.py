@@ -11,12 +11,12 @@ from .options import PutOptions
 def marker_options(options: PutOptions, parts: Sequence[ObjectStat], elapsed: float = 0.0) -> PutOptions:
     """Returns the options for a marker that names `parts`, the other files of its checkpoint.
 
-    Parts that are never uploaded vanish when their TTL (`hold`) ends. The marker must expire shortly before the first
+    Parts that are never uploaded vanish when their TTL ends. The marker must expire shortly before the first
     of them, or the checkpoint would still look complete. The stats of the parts are up to `elapsed` seconds old.
     """
     options = options | {"after": parts}
-    if ttls := [part.hold for part in parts if part.hold is not None and part.state == "never"]:
+    if ttls := [part.ttl for part in parts if part.ttl is not None and part.state == "never"]:
         if (ttl := Rules.marker_ttl(min(ttls) - elapsed)) is None:
-            raise InvalidArgumentError("the hold is too short for this save: its first part has expired")
+            raise InvalidArgumentError("the ttl is too short for this save: its first part has expired")
         options["hold"] = ttl
     return options

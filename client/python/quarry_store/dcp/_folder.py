@@ -202,7 +202,7 @@ def put_options(
     options = PutOptions(copies=copies, timeout=folder.timeout)
     if persist_every is None:
         if hold is not None:
-            raise InvalidArgumentError("hold applies to the steps that persist_every skips, so it needs that option")
+            raise InvalidArgumentError("ttl applies to the steps that persist_every skips, so it needs that option")
         return options
     if isinstance(step, str):
         raise InvalidArgumentError("persist_every needs a Run and a step")

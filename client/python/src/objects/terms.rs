@@ -33,7 +33,7 @@ impl TryFrom<Spec> for ObjectsSpec {
             spec = spec.origin(origin.parse().map_err(Exception::invalid)?);
         }
         if let Some(least) = from.least {
-            spec = spec.min_copies(number("least", least)?);
+            spec = spec.min_copies(number("min_copies", least)?);
         }
         if let Some(bytes) = from.quota_bytes {
             spec = spec.quota_bytes(number("quota_bytes", bytes)?);
@@ -42,7 +42,7 @@ impl TryFrom<Spec> for ObjectsSpec {
             spec = spec.upload(upload_mode(&upload)?);
         }
         if let Some(hold) = from.hold {
-            spec = spec.ttl(seconds("hold", hold)?);
+            spec = spec.ttl(seconds("ttl", hold)?);
         }
         if let Some(rate) = from.upload_rate {
             spec = spec.upload_rate(number("upload_rate", rate)?);
@@ -95,7 +95,7 @@ impl TryFrom<Terms> for ObjectOptions {
             options = options.upload(upload_mode(&upload)?);
         }
         if let Some(hold) = terms.hold {
-            options = options.ttl(seconds("hold", hold)?);
+            options = options.ttl(seconds("ttl", hold)?);
         }
         if let Some(bytes) = terms.expected_length {
             options = options.expected_length(number("expected_length", bytes)?);

@@ -298,6 +298,7 @@ def test_options_and_persist_travel_in_headers(cluster: LocalCluster, gateway: L
     assert call(gateway, "POST", f"/{bucket}/missing?persist").code == "NoSuchKey"
     assert call(gateway, "DELETE", f"/{bucket}/missing").headers["x-quarry-deletion"] == "not-found"
     assert call(gateway, "PUT", f"/{bucket}/key", {"x-quarry-copies": "4"}).code == "InvalidArgument"
+    assert b"ttl must be" in call(gateway, "PUT", f"/{bucket}/key", {"x-quarry-ttl-ms": "0"}).body
 
 
 def test_the_socket_takes_a_file_and_needs_no_key(s3: Any, gateway: LocalGateway, bucket: str) -> None:

@@ -27,7 +27,7 @@ impl Retention {
     /// Keeps the complete checkpoints of the `count` highest steps, and these others:
     ///
     /// - The `count` that were saved last, which have lower steps after a rollback.
-    /// - The newest one in the origin, the newest without a hold, and the newest whose `.metadata` names its parts.
+    /// - The newest one in the origin, the newest without a TTL, and the newest whose `.metadata` names its parts.
     /// - Of the newer ones whose upload is due, the first and the last, so that uploads finish even if saves are faster.
     /// - The milestones, even broken ones; see [`keep_every`](Self::keep_every).
     /// - Any folder from the newest complete step on, and any that holds a part or the best model of a kept checkpoint.
@@ -130,7 +130,7 @@ impl Newest {
             (uploaded, "it is the newest in the origin"),
             (due.first().copied(), "it is being uploaded"),
             (due.last().copied(), "it is being uploaded"),
-            (places(|it| !it.is_held).pop_last(), "it is the newest without a hold"),
+            (places(|it| !it.is_held).pop_last(), "it is the newest without a TTL"),
             (places(|it| it.is_verified).pop_last(), "it is the newest whose .metadata names its parts"),
         ];
         Self { place, oldest_kept: places(|_| true).into_iter().rev().take(count).min(), needed }

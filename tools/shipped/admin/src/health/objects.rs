@@ -85,7 +85,7 @@ impl ObjectCounts {
     #[must_use]
     pub fn problems(&self) -> Vec<String> {
         let findings = [
-            (UploadState::Expired, "the hold ended before an upload, and the bytes are gone; delete the keys"),
+            (UploadState::Expired, "the TTL ended before an upload, and the bytes are gone; delete the keys"),
             (UploadState::Conflict, "the origin has another object of that name; save the bytes and delete the keys"),
             (UploadState::Failed, "the origin refused the upload, or a page is lost; quarry stat shows the reason"),
         ];

@@ -358,7 +358,7 @@ async fn a_repeated_copy_with_stronger_options_is_a_conflict() {
     for (index, (first, second, cause)) in [
         ("--upload never", "", "is never uploaded"),
         ("--upload manual", "", "waits for a persist"),
-        ("--upload never --hold 1h", "--upload never", "another hold"),
+        ("--upload never --hold 1h", "--upload never", "another TTL"),
         ("--upload never", "--upload never --copies 2", "fewer copies"),
         ("--content-type a/b", "--content-type a/c", "another content type"),
     ]

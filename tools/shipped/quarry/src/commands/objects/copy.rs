@@ -195,7 +195,7 @@ pub(super) fn check(args: &TransferArgs, sources: &[Location], destination: &Loc
     } else if !is_remote(destination) && !sources.iter().all(is_remote) {
         "either all sources or the destination must be quarry://NAMESPACE/KEY"
     } else if has_put_options && !is_remote(destination) {
-        "--copies, --hold, --upload, --content-type, --if-absent, --if-version and --wait-origin need a destination in a namespace"
+        "--copies, --ttl, --upload, --content-type, --if-absent, --if-version and --wait-origin need a destination in a namespace"
     } else {
         return Ok(());
     };

@@ -48,7 +48,7 @@ impl Requested {
             // An unwanted hold is always a difference, but a missing one only if the object is never uploaded. A put
             // that the origin could not check gets no hold, so the same command may have stored this object.
             Some(state) if found.hold_left.is_some() != wants_hold && (!wants_hold || state == UploadState::Never) => {
-                Some("with another hold")
+                Some("with another TTL")
             }
             _ if found.copies < copies => Some("with fewer copies"),
             _ => None,
