@@ -7,7 +7,7 @@ use crate::bench::{
 use quarry_meta_state::{
     directory::{FeedChange, Labels, Policy, Standing},
     shard::{
-        ColdCommand, ColdVictim, CommitRefusal, Mode, Need, ShardCommand, Watermarks,
+        ColdVictim, CommitRefusal, Mode, Need, ShardCommand, Version9Command, Watermarks,
         drain::{Job, Limits, Obstacle, OpenGrant, Remaining, Step},
     },
 };
@@ -31,7 +31,7 @@ struct Drain {
 impl Drain {
     fn new(nodes: u64, policy: Policy) -> Self {
         let mut bench = Bench::with(nodes, policy, 1);
-        bench.apply(ShardCommand::Cold(ColdCommand::Enable));
+        bench.apply(ShardCommand::Version9(Version9Command::Enable));
         let mut limits = Limits::default();
         limits.job_bytes = u64::from(SLOTS * SLOT);
         Self { bench, limits, last_used: BTreeMap::new() }
@@ -104,7 +104,7 @@ impl Drain {
                 }
                 Step::Evict(slabs) | Step::Drop(slabs) => {
                     let victims = slabs.iter().map(|it| ColdVictim { grant: *it, leased_until: None }).collect();
-                    self.bench.apply(ShardCommand::Cold(ColdCommand::Evict { victims }));
+                    self.bench.apply(ShardCommand::Version9(Version9Command::Evict { victims }));
                 }
                 Step::Wait => self.bench.wait(1_000),
                 Step::Borrow { .. } | Step::Leave(_) => {}
@@ -236,6 +236,26 @@ fn a_drain_borrows_and_waits_for_quarantine_before_it_gives_up_a_value() {
     let values = it.bench.shard.values();
     assert!(it.pass().contains(&Step::Wait));
     assert_eq!((it.remaining(1).values, it.bench.shard.values()), (0, values));
+}
+
+#[test]
+fn no_node_is_filled_to_its_low_watermark_while_another_can_lend_memory() {
+    let mut it = Drain::with_copies(3, 1);
+    for index in 0..EXTENTS - 3 {
+        it.write(&format!("other{index}"), &[2], SLOTS, SLOT);
+    }
+    it.write("moving", &[1], SLOTS, SLOT);
+    for index in 0..EXTENTS {
+        it.bench.apply(ShardCommand::DropExtent { extent: extent(3, index), lend: lend(1) });
+    }
+    it.drain(1);
+
+    it.limits.incoming.insert(NodeId(3), REGION_BYTES / u64::from(EXTENTS));
+    assert_eq!(it.pass(), [Step::Borrow { nodes: [NodeId(3)].into(), slot_size: SlotSize(SLOT) }]);
+
+    it.limits.incoming.clear();
+    assert!(are_moves(&it.pass()));
+    assert_eq!(it.holders("moving"), [2].into());
 }
 
 #[test]

@@ -15,6 +15,7 @@ use std::collections::BTreeSet;
 const CHOICES: usize = 32;
 
 /// The part of a shard that decides a slab's place.
+#[derive(Clone, Copy)]
 pub(in crate::shard) struct Placer<'a> {
     memory: &'a Memory,
     /// The sequence number of the last grant, which varies the start of a search.

@@ -164,6 +164,7 @@ impl Shard {
                 limits,
                 rooms: &rooms,
                 group,
+                takes_only_spare: !group.is_last,
                 last_used: &last_used,
             };
             if let Some(step) = planner.step(slabs_to_move, victims) {
@@ -175,6 +176,7 @@ impl Shard {
 }
 
 /// A value that can still move.
+#[derive(Clone)]
 struct NextValue {
     value: Movable,
     /// The number of the backlog's values up to and including this one, with the outdated ones.
@@ -207,6 +209,8 @@ struct Planner<'a> {
     limits: &'a Limits,
     rooms: &'a BTreeMap<NodeId, Room>,
     group: &'a Group,
+    /// Whether a move leaves the high watermark free, instead of the low one.
+    takes_only_spare: bool,
     last_used: &'a dyn Fn(Ordinal) -> LogTime,
 }
 
@@ -234,8 +238,8 @@ impl Planner<'_> {
             return None;
         }
         let step = match self.nodes() {
-            Ok(nodes) => match self.job(&nodes, values) {
-                Some(job) => Step::Move(Box::new(job)),
+            Ok(nodes) => match self.use_spare_memory(&nodes, &values).or_else(|| self.use_free_memory(&nodes, values)) {
+                Some(step) => step,
                 None => self.make_room(&nodes, slabs_to_move, victims)?,
             },
             Err(obstacle) => Step::Leave(obstacle),
@@ -309,6 +313,29 @@ impl Planner<'_> {
         Ok(Nodes { source, staying, candidates, failing })
     }
 
+    /// A node that is filled to its low watermark evicts at the next put, even if another is half empty. Values with one
+    /// copy and a choice of nodes therefore first take what all those nodes have to spare.
+    fn use_spare_memory(&self, nodes: &Nodes, values: &[NextValue]) -> Option<Step> {
+        if self.group.holders.len() > 1 || nodes.candidates.len() == 1 {
+            return None;
+        }
+        Planner { takes_only_spare: true, ..*self }.use_free_memory(nodes, values.to_vec())
+    }
+
+    /// Moves `values` into free memory, or borrows some for them.
+    fn use_free_memory(&self, nodes: &Nodes, values: Vec<NextValue>) -> Option<Step> {
+        if let Some(job) = self.job(nodes, values) {
+            return Some(Step::Move(Box::new(job)));
+        }
+        let mut lenders = self.full_nodes(nodes);
+        lenders.retain(|node| self.can_borrow(*node));
+        if lenders.is_empty() { None } else { Some(Step::Borrow { nodes: lenders, slot_size: self.group.slot_size }) }
+    }
+
+    fn full_nodes(&self, nodes: &Nodes) -> BTreeSet<NodeId> {
+        nodes.staying.iter().chain(&nodes.candidates).copied().filter(|node| !self.has_room(*node)).collect()
+    }
+
     /// A move of as many `values` as fit. Each target is the best-ranked node with room among those that share the least
     /// with the other holders' failure domains.
     fn job(&self, nodes: &Nodes, mut values: Vec<NextValue>) -> Option<Job> {
@@ -340,12 +367,7 @@ impl Planner<'_> {
     /// a slab that it may drop.
     fn make_room(&self, nodes: &Nodes, slabs_to_move: &mut Vec<Source>, victims: &mut Vec<Recency>) -> Option<Step> {
         let Self { limits, group, .. } = *self;
-        let full: BTreeSet<NodeId> =
-            nodes.staying.iter().chain(&nodes.candidates).copied().filter(|node| !self.has_room(*node)).collect();
-        let borrowable: BTreeSet<NodeId> = full.iter().copied().filter(|node| self.can_borrow(*node)).collect();
-        if !borrowable.is_empty() {
-            return Some(Step::Borrow { nodes: borrowable, slot_size: group.slot_size });
-        }
+        let full = self.full_nodes(nodes);
         if !limits.is_overdue && full.iter().any(|node| self.has_room_after_quarantine(*node)) {
             return Some(Step::Wait);
         }
@@ -467,8 +489,8 @@ impl Planner<'_> {
         // A watermark counts thousandths of the shard's memory on the node. `part` turns it into bytes.
         let room = self.room(node);
         let Limits { configured, watermarks: in_effect, .. } = self.limits;
-        if !self.group.is_last {
-            // Eviction frees memory up to the high watermark, so only what lies beyond is spare for a second copy.
+        if self.takes_only_spare {
+            // Eviction frees memory up to the high watermark, so only what lies beyond is spare.
             // The default is the minimum, also if eviction is off.
             return room.part(configured.high.max(Watermarks::default().high));
         }
