@@ -238,10 +238,12 @@ impl Planner<'_> {
             return None;
         }
         let step = match self.nodes() {
-            Ok(nodes) => match self.use_spare_memory(&nodes, &values).or_else(|| self.use_free_memory(&nodes, values)) {
-                Some(step) => step,
-                None => self.make_room(&nodes, slabs_to_move, victims)?,
-            },
+            Ok(nodes) => {
+                match self.use_spare_memory(&nodes, &values).or_else(|| self.use_free_memory(&nodes, values)) {
+                    Some(step) => step,
+                    None => self.make_room(&nodes, slabs_to_move, victims)?,
+                }
+            }
             Err(obstacle) => Step::Leave(obstacle),
         };
         if matches!(step, Step::Leave(_)) {
