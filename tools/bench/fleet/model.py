@@ -117,5 +117,6 @@ class Fleet:
 
 
 def idle_seconds() -> float:
-    """Per core, since the machine's start."""
-    return float(Path("/proc/uptime").read_text().split()[1]) / (os.cpu_count() or 1)
+    """Per core, since the machine's start. A core that waits for a disk is free for other work too."""
+    idle, io_wait = map(int, Path("/proc/stat").read_text().split()[4:6])
+    return (idle + io_wait) / os.sysconf("SC_CLK_TCK") / (os.cpu_count() or 1)
