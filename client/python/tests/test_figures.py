@@ -13,7 +13,7 @@ sys.path.append(str(Path(__file__).parents[3] / "tools/bench"))
 from figures import summary, svg
 from figures.__main__ import measure_each
 from figures.pages import RESULTS, generate, replace_block
-from figures.parts import Part, read_phases
+from figures.parts import Part, all_parts, read_phases
 from figures.results import FiguresError, Measured, Results, Setup
 from figures.tables import call_us, number, share_of_limit
 from figures.testbed import ROOT
@@ -24,6 +24,12 @@ SETUP = Setup("command", "build", "sha256", "processors", "system", "software")
 def test_the_pages_and_charts_agree_with_the_results() -> None:
     for path, text in generate(ROOT, Results.load(ROOT / RESULTS)).items():
         assert (ROOT / path).read_text() == text, f"{path} is out of date: run `cargo xtask figures --render`"
+
+
+def test_the_published_results_are_a_whole_run_at_full_size() -> None:
+    commands = Results.load(ROOT / RESULTS).parts
+    assert len(commands) == len(list(all_parts(seconds=1, is_tiny=False)))
+    assert not any("--tiny" in command for command in commands)
 
 
 @pytest.mark.parametrize("name", vars(SETUP))
