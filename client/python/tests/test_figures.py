@@ -76,6 +76,11 @@ def test_the_readme_names_each_loss_on_the_links() -> None:
     assert "behind in 1: when four put after a join (0.83 of their rate against 0.91)" in text
 
 
+def test_the_readme_says_how_often_the_cpu_limited_mooncake() -> None:
+    text = summary.headlines({"links/mooncake/grow/joined/cpu_idle": 0.01})
+    assert text.endswith("In 1 of the cases, Mooncake used up the CPU.")
+
+
 def test_a_share_shows_the_failures_of_one_round_and_a_busy_cpu() -> None:
     good = {"of_ideal": 0.8, "done": 1, "by_bytes": 1, "client_wire": 1, "cpu_idle": 0.01}
     report = json.dumps({"get 0": good, "get 1": good | {"of_ideal": 0.1, "done": 0.7}, "get 2": good})

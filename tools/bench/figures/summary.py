@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 from .parts import USERS
 from .results import Figures
-from .tables import CACHES, LINKS, NAMES, TIERS, call_us, markdown, number
+from .tables import CACHES, CPU_IDLE_MIN, LINKS, NAMES, TIERS, call_us, markdown, number
 
 VERDICTS = ("ahead", "level", "behind")
 # Closer figures count as level. docs/performance.md states this margin.
@@ -73,7 +73,9 @@ def _serving(figures: Figures) -> list[Comparison]:
         return _by_store(figures, f"serving/{{}}/conversations/{users}/{name}", TIERS)
 
     few, many = USERS[1], USERS[-1]
+    document = _by_store(figures, "serving/{}/document/1/median_wait", TIERS)
     return [
+        *compare("vLLM's first token, one user of a document", SECONDS, document),
         *compare(f"vLLM's first token, {few} users", SECONDS, tiers(few, "median_wait")),
         *compare(f"vLLM's first token, {many} users", SECONDS, tiers(many, "median_wait")),
         *compare(f"vLLM's longest step, {many} users", SECONDS, tiers(many, "longest_step")),
@@ -113,9 +115,12 @@ def _links(figures: Figures) -> str:
         cases += compare(label, AMOUNT, _by_store(figures, f"links/{{}}/{phase}/of_ideal", ["quarry", "mooncake"]))
 
     counts = [f"{verdict} in {sum(it.verdict == verdict for it in cases) or 'none'}" for verdict in VERDICTS]
-    text = f"Of {len(cases)} cases against Mooncake in which the links are the limit, Quarry is {_listed(counts)}"
+    text = f"Of {len(cases)} cases against Mooncake across slow links, Quarry is {_listed(counts)}"
     losses = [f"{it.label} ({it.ours} of their rate against {it.theirs})" for it in cases if it.verdict == "behind"]
-    return f"{text}: when {_listed(losses)}." if losses else f"{text}."
+    text += f": when {_listed(losses)}." if losses else "."
+
+    busy = sum(figures.get(f"links/mooncake/{phase}/cpu_idle", 1) < CPU_IDLE_MIN for phase in LINKS)
+    return f"{text} In {busy} of the cases, Mooncake used up the CPU." if busy else text
 
 
 def _by_store(figures: Figures, case: str, stores: Sequence[str] = CACHES) -> dict[str, float | None]:
