@@ -16,6 +16,7 @@ IMAGES = {".png", ".svg"}
 SUBFOLDER_ENTRIES_MAX = 3
 # Code matches first, so that `calls[0](x)` is not taken for a link.
 CODE_OR_LINK = re.compile(r"(?P<ticks>`+).+?(?P=ticks)|\]\((?P<path>[^):#\s]+)(?=[#)])", re.DOTALL)
+HEADING_OR_CODE = re.compile(r"(?P<heading>^#+ [^\n]+)|(?P<ticks>`+).+?(?P=ticks)", re.DOTALL | re.MULTILINE)
 
 
 @dataclass
@@ -92,8 +93,23 @@ def relink(page: Path, text: str) -> str:
 
 
 def add_search_words(text: str) -> str:
-    """Lets a search for `key` find the table row of `section.key`, because mdBook splits no word at a dot."""
-    return re.sub(r"^\| `(?:\w+\.)+(\w+)`", r"\g<0><span hidden> \1</span>", text, flags=re.MULTILINE)
+    """Lets a search for `put` find `Objects.put` and `put(key)`, because mdBook splits only at spaces and hyphens."""
+
+    def replace(match: re.Match[str]) -> str:
+        if match["heading"]:
+            # Words inside the heading would change its anchor.
+            return f"{match[0]}\n\n{hidden_names(match[0])}\n"
+        if match["ticks"] == "`":
+            return match[0] + hidden_names(match[0])
+        return match[0]
+
+    return HEADING_OR_CODE.sub(replace, text)
+
+
+def hidden_names(code: str) -> str:
+    """The names that follow a dot or `::`, or are called, as text that only the search sees."""
+    names = re.findall(r"(?:\w\.|::)([A-Za-z]\w+)\b(?![.:])|(\w+)\(\w", code)
+    return "".join(f"<span hidden> {member or called} </span>" for member, called in names)
 
 
 def gather(book: Path) -> set[Path]:
