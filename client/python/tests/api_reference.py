@@ -20,6 +20,9 @@ This page has every public name of the package `quarry_store`. The [guide](../us
 [Python](python.md) the rules that all calls share. The [last section](#types-in-signatures) explains types such as
 `Key` and `Data`.
 
+You can omit an argument that has `= value` in its signature, and any of `**options` and `**settings`. If a list of
+options names a default, it does so after the option's meaning: "; no limit" means that there is no limit by default.
+
 Times are in seconds, and sizes in bytes. A `timeout` of `None` stands for that of `connect`. Any call to the cluster
 can raise a `QuarryError`, such as `UnavailableError` if a node does not answer in time. The arguments `hold` and
 `least` are the original names of `ttl` and `min_copies`."""
@@ -201,6 +204,7 @@ def _private_types(package: Module, page: str) -> Iterator[str]:
     """Explains the aliases and the dictionaries of options that the signatures name."""
     yield "## Types in signatures"
     yield "These names only describe arguments. The package does not export them."
+    yield "You can omit a field that is `NotRequired`. The linked call describes the fields and their defaults."
     modules = [package[name] for name in ("_core.batches", "_core.buffers", "_core.settings", "_core.unused")]
     modules += [package["_objects.options"], package["prometheus"]]
     defined = [it for module in modules for it in module.members.values() if not it.is_alias]
@@ -208,7 +212,7 @@ def _private_types(package: Module, page: str) -> Iterator[str]:
     sections = {}
     for item in defined:
         if isinstance(item, Class) and f"Unpack[{item.name}]" in page:
-            fields = "\n".join(f"{name}: {field.annotation}" for name, field in _members(item).items())
+            fields = _option_fields(item)
             sections[item.name] = [_text(item), _code(fields)]
             page += _code(fields)
     used = re.findall(r"\w+", " ".join(page.split("```")[1::2]))
@@ -219,6 +223,12 @@ def _private_types(package: Module, page: str) -> Iterator[str]:
 
     for name, blocks in sorted(sections.items()):
         yield from (f"### `{name}`", *blocks)
+
+
+def _option_fields(options: Class) -> str:
+    """A `TypedDict` makes its fields optional in its header, which the page does not show."""
+    line = "{}: NotRequired[{}]" if options.keywords.get("total") == "False" else "{}: {}"
+    return "\n".join(line.format(name, field.annotation) for name, field in _members(options).items())
 
 
 def _signature(name: str, function: Function) -> str:

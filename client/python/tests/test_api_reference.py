@@ -31,6 +31,12 @@ def test_every_exported_name_has_an_anchor_of_its_own(package: Module) -> None:
     assert [name for name, count in anchors.items() if count > 1] == []
 
 
+def test_optional_arguments_and_fields_are_marked(package: Module) -> None:
+    page = render(package)
+    assert "def namespace(name: str, *, timeout: float | None = None)" in page
+    assert "window_bytes: NotRequired[int]" in page
+
+
 @pytest.mark.parametrize(
     "path",
     [
