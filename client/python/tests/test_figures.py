@@ -11,7 +11,7 @@ import pytest
 sys.path.append(str(Path(__file__).parents[3] / "tools/bench"))
 
 from figures import summary, svg
-from figures.__main__ import measure_each
+from figures.__main__ import measure_each, parse, select
 from figures.pages import RESULTS, generate, replace_block
 from figures.parts import Part, all_parts, read_phases
 from figures.results import FiguresError, Measured, Results, Setup
@@ -39,6 +39,32 @@ def test_results_of_another_build_or_machine_are_not_mixed(name: str) -> None:
     results.continue_with(SETUP)
     with pytest.raises(FiguresError, match=f"have the {name}"):
         results.continue_with(replace(SETUP, **{name: "other"}))
+
+
+def selected(*arguments: str, missing: tuple[str, ...] = ()) -> list[str]:
+    """The commands that these arguments measure, after a run that lacks only the `missing` ones."""
+    commands = [it.command for it in all_parts(seconds=1, is_tiny=False) if it.command not in missing]
+    results = Results(SETUP, parts=dict.fromkeys(commands, Measured("today", 1, {})))
+    return [it.command for it in select(parse(list(arguments)), results)]
+
+
+def test_resume_measures_only_the_missing_parts() -> None:
+    command = "quarry bench meta --filter leader-kill --seconds 1 -o json"
+    assert selected("--resume", missing=(command,)) == [command]
+    assert selected("--resume", "--seconds", "1.0") == []
+
+
+def test_only_measures_the_matching_parts_again() -> None:
+    assert [it.split()[2] for it in selected("--only", "full.py")] == ["quarry", "mooncake", "redis"]
+    with pytest.raises(FiguresError, match="none of these commands contains 'typo'"):
+        selected("--only", "typo")
+
+
+def test_links_measures_the_scenarios_of_the_named_stores_again() -> None:
+    assert selected("--links") == selected("--only", "scenario.py")
+    assert {it.split()[-1] for it in selected("--links", "quarry", "sockets")} == {"quarry", "sockets"}
+    with pytest.raises(SystemExit):
+        selected("--links", "redis")
 
 
 def test_neither_a_failed_part_nor_an_interrupt_costs_the_other_parts(tmp_path: Path) -> None:
@@ -97,9 +123,16 @@ def test_numbers_keep_the_digits_that_matter() -> None:
 
 
 def test_bars_and_points_are_proportional_to_their_values() -> None:
-    series = [svg.Series("a", "red", [svg.Mark(value, "") for value in (1, 0.25, None)])]
+    series = [svg.Series("a", "#ff0000", [svg.Mark(value, "") for value in (1, 0.25, None)])]
     assert re.findall(r'width="(\S+)" height="15"', svg.bars("", "abc", series)) == ["380.0", "95.0", "0.0"]
     assert 'points="96.0,90.0 376.0,210.0"' in svg.curves("", "", [1, 4, 16], series)
+
+
+def test_a_label_has_the_colour_of_its_curve_where_curves_cross() -> None:
+    red = svg.Series("", "#ff0000", [svg.Mark(1, "red"), svg.Mark(0, "red")])
+    blue = svg.Series("", "#000080", [svg.Mark(0, "blue"), svg.Mark(1, "blue")])
+    labels = re.findall(r'<g fill="(\S+)"><text.*?>(\w+)', svg.curves("", "", [1, 4], [red, blue]))
+    assert set(labels) == {("#a80000", "red"), ("#000080", "blue")}
 
 
 def test_only_the_block_between_its_markers_is_replaced() -> None:

@@ -21,7 +21,7 @@ from .testbed import ROOT, Testbed
 TARGET = ROOT / os.environ.get("CARGO_TARGET_DIR", "target")
 
 
-def parse() -> argparse.Namespace:
+def parse(arguments: list[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="cargo xtask figures", description=__doc__)
     add = parser.add_argument
     add("--build", type=folder, metavar="DIR", help="measures these release files, or this folder of Cargo")
@@ -38,7 +38,7 @@ def parse() -> argparse.Namespace:
     add_mode("--links", nargs="*", metavar="STORE", help=f"measures only the links, with {', '.join(LINK_STORES)}")
     add_mode("--render", action="store_true", help="writes pages and charts from the results, without measuring")
 
-    args = parser.parse_args()
+    args = parser.parse_args(arguments)
     if args.tiny and not args.out:
         parser.error("--tiny needs --out")
     if args.profile and not args.build:
@@ -94,7 +94,7 @@ def measure_build(args: argparse.Namespace, file: Path) -> list[str]:
 
 
 def main() -> None:
-    args = parse()
+    args = parse(sys.argv[1:])
     out = args.out or ROOT
     failed = [] if args.render else measure_build(args, out / RESULTS)
 

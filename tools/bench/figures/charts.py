@@ -39,7 +39,7 @@ def _ranks(figures: Figures) -> str:
 
     series = [
         Series(f"limited by {bottleneck}", colour, [point(sweep_case("save", bottleneck, it)) for it in RANKS["save"]])
-        for bottleneck, colour in [("links", BLUE), ("disks", GREEN)]
+        for bottleneck, colour in [("links", BLUE), ("disks", ORANGE)]
     ]
     return curves("Rate of saves, as a share of the bottleneck", "ranks that save at once", RANKS["save"], series)
 

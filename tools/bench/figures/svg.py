@@ -1,6 +1,7 @@
 """Draws bars and curves as SVG. Every axis of values starts at zero. Lengths are in pixels."""
 
 from collections.abc import Sequence
+from colorsys import hls_to_rgb, rgb_to_hls
 from html import escape
 from math import log
 from typing import NamedTuple
@@ -10,6 +11,7 @@ WIDTH = 720
 HEAD = 66
 BARS_LEFT, BAR_LENGTH_MAX, BAR_PITCH, GROUP_GAP = 176, 380, 17, 12
 CURVES_LEFT, CURVES_WIDTH, CURVES_BOTTOM, CURVES_HEIGHT = 96, 560, 250, 160
+TEXT_LIGHTNESS_MAX = 0.33
 
 
 class Mark(NamedTuple):
@@ -58,17 +60,25 @@ def curves(title: str, axis: str, counts: Sequence[int], series: Sequence[Series
         shapes += [f'<circle cx="{x:.1f}" cy="{y:.1f}" r="{radius}" fill="{colour}"/>' for x, y in points]
 
     for at, x in enumerate(xs):
-        shapes += _labels(x, [it.marks[at] for it in series])
+        shapes += _labels(x, [(it.marks[at], it.colour) for it in series])
     return _chart(title, series, CURVES_BOTTOM + 64, shapes)
 
 
-def _labels(x: float, marks: list[Mark]) -> list[str]:
-    """A label stands above its point, or below it if a higher point is in the way."""
+def _labels(x: float, marks: list[tuple[Mark, str]]) -> list[str]:
+    """A label has its curve's colour. It stands above its point, or below it if a higher point is in the way."""
     labels, free_from = [], 0.0
-    for y, label in sorted((_y(it.value), it.label) for it in marks if it.value is not None):
-        labels.append(_text(x, y - 10 if y >= free_from else y + 19, label, "middle"))
+    for y, label, colour in sorted((_y(it.value), it.label, colour) for it, colour in marks if it.value is not None):
+        text = _text(x, y - 10 if y >= free_from else y + 19, label, "middle")
+        labels.append(f'<g fill="{_legible(colour)}">{text}</g>')
         free_from = y + 28
     return labels
+
+
+def _legible(colour: str) -> str:
+    """Darkens `#rrggbb`, because text on white needs more contrast than a line."""
+    hue, lightness, saturation = rgb_to_hls(*(it / 255 for it in bytes.fromhex(colour[1:])))
+    darker = hls_to_rgb(hue, min(lightness, TEXT_LIGHTNESS_MAX), saturation)
+    return "#" + bytes(round(255 * it) for it in darker).hex()
 
 
 def _y(share: float) -> float:
