@@ -20,8 +20,7 @@ This page has every public name of the package `quarry_store`. The [guide](../us
 [Python](python.md) the rules that all calls share. The [last section](#types-in-signatures) explains types such as
 `Key` and `Data`.
 
-You can omit an argument that has `= value` in its signature, and any of `**options` and `**settings`. If a list of
-options names a default, it does so after the option's meaning: "; no limit" means that there is no limit by default.
+You can omit an argument that has `= value` in its signature, and any of `**options` and `**settings`.
 
 Times are in seconds, and sizes in bytes. A `timeout` of `None` stands for that of `connect`. Any call to the cluster
 can raise a `QuarryError`, such as `UnavailableError` if a node does not answer in time. The arguments `hold` and

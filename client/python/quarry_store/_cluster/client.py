@@ -66,8 +66,8 @@ class Client(_Base):
         Options:
             durable: keeps the values on disk. Otherwise they live only in memory, and may be evicted.
             copies: the number of data nodes that hold each value, 1 to 3.
-            min_copies: the copies that a put needs; two, or one if `copies` is 1.
-            quota_bytes: the limit of the namespace's bytes, all copies counted; no limit.
+            min_copies: the copies that a put needs; by default two, or one if `copies` is 1.
+            quota_bytes: the limit of the namespace's bytes, all copies counted; by default none.
             exist_ok: opens an existing namespace of the same class, with its own settings.
         """
         least = min_copies_of(min_copies, least)
@@ -87,8 +87,9 @@ class Client(_Base):
             origin: `s3://BUCKET`, `az://ACCOUNT/CONTAINER` or `folder://NAME`, each with an optional `/PREFIX`; `None`
                 for no origin. By default the folder with the namespace's name.
             copies, min_copies, quota_bytes: as in `create_namespace`.
-            upload, ttl: the defaults of `Objects.put`; "auto" with an origin, and no TTL.
-            upload_rate, upload_parts: the bytes per second and parts at once that one node uploads; no limit and 16.
+            upload, ttl: for each `Objects.put` that omits them; by default "auto" with an origin, and no TTL.
+            upload_rate: the limit of the bytes per second that one node uploads; by default none.
+            upload_parts: the parts that one node uploads at once; by default 16.
             revalidate_after: the seconds for which a node relies on the origin's metadata; by default 5.
             overwrite: lets a put replace an existing object; by default an object is created once.
         """
@@ -209,7 +210,7 @@ def connect(cluster: Location | None = None, **options: Unpack[Options]) -> Clie
         credentials: a PEM file in place of the one that `cluster` names; by default `$QUARRY_CREDENTIALS`.
         timeout: seconds for each call that has no `timeout` of its own; by default 10.
         window_bytes: the limit of bytes in flight per direction; by default 128 MiB, and at least 64 MiB.
-        provider, fabric_bind: the libfabric provider and the local IP address; detected.
+        provider, fabric_bind: the libfabric provider and the local IP address; by default both are detected.
         congestion_control: the fabric's TCP algorithm; by default `$QUARRY_CONGESTION_CONTROL`, then the host's.
         host, zone: where this process runs, to read the nearest copy; by default `$QUARRY_HOST` and `$QUARRY_ZONE`.
     """
