@@ -3,7 +3,7 @@
 The seeds in the comments find these losses at commit c4948504, which handles objects as release 0.2.0 does.
 """
 
-from losses.actions import Clear, Copy, Delete, Move, Save, Sync, Wait, Write
+from losses.actions import Clear, Copy, Delete, DeleteStep, Move, Save, Sync, Wait, Write
 from losses.draws import History
 from losses.world import Space
 
@@ -60,6 +60,16 @@ REGRESSIONS = {
         Space("x", slow=True),
         _PLAIN,
         [Write("python", "a/1.ckpt"), Write("python", "a/2.ckpt", large=True), Delete("command", "a/1.ckpt")],
+    ),
+    # Seed 4159335512, at commit 8a2352de.
+    "a_delete_during_an_outage_does_not_silently_leave_the_origins_files": History(
+        Space("x", manual=True),
+        _PLAIN,
+        [
+            Save("url", "a/run/step-1"),
+            Write("foreign", "a/run/step-1/model.pt"),
+            DeleteStep("python", "a/run", 1, outage=True, origin_only=True),
+        ],
     ),
     # The oracle once took the hidden step for a lost one.
     "a_save_during_an_outage_leaves_the_origins_step_of_that_name": History(

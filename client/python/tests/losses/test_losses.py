@@ -2,9 +2,11 @@
 
 import os
 from collections.abc import Iterator
+from contextlib import closing
 
 import pytest
 
+import quarry_store as qs
 from losses.actions import (
     Clear,
     Copy,
@@ -23,7 +25,7 @@ from losses.actions import (
 from losses.draws import History, draw
 from losses.driver import local_cluster, play
 from losses.regressions import REGRESSIONS
-from losses.world import Site, Space
+from losses.world import TIMEOUT, CommandError, Site, Space, World
 
 _SEEDS = [int(os.environ["QUARRY_SEED"])] if os.environ.get("QUARRY_SEED") else [1, 5, 237, 348, 2496]
 
@@ -44,6 +46,23 @@ def test_no_drawn_history_breaks_a_rule(site: Site, seed: int) -> None:
 @pytest.mark.parametrize("name", REGRESSIONS)
 def test_an_earlier_finding_stays_mended(site: Site, name: str) -> None:
     play(site, REGRESSIONS[name])
+
+
+def test_deletes_during_an_outage_claim_nothing_about_the_origin(site: Site) -> None:
+    with closing(World(site, Space("x", manual=True), Space())) as world:
+        run = world.run("a/run")
+        run.objects.put("run/step-1/weights", b"never uploaded")
+        with world.outage(TIMEOUT):
+            world.timeout = 3
+            with pytest.raises(qs.BatchUnavailableError, match="run/step-1 is not deleted yet"):
+                run.delete(1, include_origin_only=True, timeout=world.timeout)
+            with pytest.warns(RuntimeWarning, match="keeps any files that it has of step 1"):
+                assert run.delete(1, timeout=world.timeout)
+            with pytest.raises(CommandError, match=r"exit code 6: .*origin"):
+                world.quarry("checkpoint", "prune", world.url("a/run"), keep=1)
+
+        with pytest.raises(CommandError, match=r"exit code 3: .*has no checkpoint"):
+            world.quarry("checkpoint", "prune", world.url("a/run"), keep=1)
 
 
 def test_every_front_end_does_ordinary_work_without_a_warning(site: Site) -> None:

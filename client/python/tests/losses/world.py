@@ -166,7 +166,7 @@ class World:
         return ended.stdout
 
     @contextmanager
-    def outage(self) -> Iterator[None]:
+    def outage(self, seconds: float = _OUTAGE) -> Iterator[None]:
         """Makes the origins look unmounted. They return by themselves, because some calls wait for them."""
         hidden = [it.rename(it.with_name("away")) for it in self.site.origins.glob(f"{self._id}-*/.quarry/identity")]
 
@@ -175,7 +175,7 @@ class World:
                 file = hidden.pop()
                 file.rename(file.with_name("identity"))
 
-        timer = threading.Timer(_OUTAGE, end)
+        timer = threading.Timer(seconds, end)
         timer.start()
         self.timeout = _TIMEOUT_IN_OUTAGE
         try:

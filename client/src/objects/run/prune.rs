@@ -191,7 +191,7 @@ impl<'a> Pruner<'a> {
         }
         // It stays whole, since its delete could not finish.
         if let Some(failure) = &self.origin_failure
-            && files.iter().any(|it| matches!(it.state, None | Some(UploadState::Uploading | UploadState::Uploaded)))
+            && self.needs_origin(files)
         {
             return Ok(Pruning::Postponed(failure.to_string()));
         }
@@ -227,6 +227,15 @@ impl<'a> Pruner<'a> {
         let is_done = self.delete_all(parts).await? && self.delete_all(note.iter().collect()).await?;
         Box::pin(self.objects.delete_folders(format!("{}/", checkpoint.key))).await?;
         Ok(if is_done { Pruning::Deleted } else { pending("its parts") })
+    }
+
+    /// Whether the delete of a folder with these files can finish only if the origin answers.
+    fn needs_origin(&self, files: &[ObjectStat]) -> bool {
+        // The caller wants every file of the folder gone, and only the origin can list its own.
+        if self.takes_foreign_files && self.objects.options.include_origin_only {
+            return true;
+        }
+        files.iter().any(|it| matches!(it.state, None | Some(UploadState::Uploading | UploadState::Uploaded)))
     }
 
     /// Puts [`DELETING`] if only `.metadata` shows whose the files are, so that a later call can finish the delete.

@@ -69,10 +69,15 @@ pub(super) async fn delete(
         return Err(ObjectError::invalid("the step", "that of one folder", found));
     }
     check_not_needed(&folders, has_step)?;
+
     let warning = loss_warning(&folders, has_step, &url_of(objects, prefix));
     let plan = folders.into_iter().filter(has_step).map(|folder| (folder, None));
     let pruner = Pruner::on_request(objects, &scanner, removal.dry_run).with_foreign_files();
-    Ok(with_warning(pruner.run(plan.collect()).await, warning))
+    let results = with_warning(pruner.run(plan.collect()).await, warning);
+
+    // The origin may have files in the folder even if the cluster has uploaded none, up to a whole older save.
+    let unseen = |error| format!("the origin did not answer, and keeps any files that it has of step {step}: {error}");
+    Ok(with_warning(results, scanner.origin_failure().map(unseen)))
 }
 
 /// Deletes the folders after `step`. One that is neither a checkpoint nor the leftover of a save or delete (not
@@ -138,7 +143,7 @@ fn loss_warning(folders: &[Folder], is_deleted: impl Fn(&Folder) -> bool, url: &
     }
 }
 
-/// Attaches a warning about the whole run to the first folder that is deleted.
+/// Attaches a warning about the whole call to the first folder that is deleted.
 fn with_warning(mut results: Vec<Pruned>, warning: Option<String>) -> Vec<Pruned> {
     if let Some(warning) = warning
         && let Some(deleted) = results.iter_mut().find(|it| matches!(it.result, Ok(Pruning::Deleted)))

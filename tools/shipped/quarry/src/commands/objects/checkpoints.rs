@@ -119,6 +119,10 @@ impl Report {
         let retention = args.keep_every.into_iter().fold(retention, Retention::keep_every);
         let pruned = self.run.prune(args.grace.into_iter().fold(retention, Retention::grace)).await?;
         if pruned.is_empty() {
+            // A prune goes on without an origin that is down, which may have the whole run.
+            if let Some(error) = Box::pin(self.run.steps()).await?.origin_failure {
+                return Err(error.into());
+            }
             return Err(self.empty("checkpoint"));
         }
         self.print_deletes(pruned, args.dry_run)
