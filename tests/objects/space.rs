@@ -7,7 +7,7 @@ use crate::{
 };
 use quarry_client::{ObjectError, ObjectOptions, ObjectsSpec, Progress, PutError, UploadMode};
 use quarry_tests::{LocalSpec, memory::peak_resident, rounds::rounds};
-use std::{process::Stdio, time::Duration};
+use std::{pin::pin, process::Stdio, time::Duration};
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines},
     process::{Child, ChildStdout, Command},
@@ -122,20 +122,31 @@ async fn unuploaded_objects_are_capped_and_never_evicted() {
     site.put_manual("after", PAGE).await;
 }
 
-/// The share has eight pages, so the first pages of the put are stored while the others already wait.
+/// The share has 33 pages, so the first pages of the put are stored while the others already wait. A put may exceed the
+/// share by its 16 pages in flight, and does so on a slow disk. Only a longer one is sure to fail.
 #[tokio::test]
 async fn a_put_that_fills_the_journals_waits_for_one_timeout_and_not_for_two() {
     const TIMEOUT: Duration = Duration::from_secs(8);
-    let config = &[("journal.size", "128MiB"), ("objects.unuploaded_share", "26")];
+    let config = &[("journal.size", "512MiB"), ("objects.unuploaded_share", "26")];
     let rig = Setup { config, ..Setup::default() }.start().await;
     let site = rig.site(Backend::Folder).await;
-    site.objects.begin_multipart("left").await.unwrap().put_part(1, vec![1; 6 * PAGE]).await.unwrap();
+    site.objects.begin_multipart("left").await.unwrap().put_part(1, vec![1; 31 * PAGE]).await.unwrap();
 
     let progress = Progress::new();
     let objects = site.objects.with_options(ObjectOptions::new().timeout(TIMEOUT).progress(progress.clone()));
-    let began = Instant::now();
-    assert_fails!(objects.put("late", vec![2; 7 * PAGE]).await, ObjectError::Put(PutError::NoSpace { .. }));
-    assert!(progress.bytes() > 0 && began.elapsed() < TIMEOUT * 7 / 4, "{progress:?} in {:?}", began.elapsed());
+    let mut put = pin!(objects.put("late", vec![2; 32 * PAGE]));
+    let (mut stored, mut stored_at) = (0, Instant::now());
+    let result = loop {
+        if let Ok(result) = timeout(Duration::from_millis(50), &mut put).await {
+            break result;
+        }
+        if progress.bytes() > stored {
+            (stored, stored_at) = (progress.bytes(), Instant::now());
+        }
+        assert!(stored_at.elapsed() < TIMEOUT * 7 / 4, "the put still waits, with {stored} bytes stored");
+    };
+    assert_fails!(result, ObjectError::Put(PutError::NoSpace { .. }));
+    assert!(stored > 0);
 }
 
 /// The share has eight pages. Each put fits alone, and no two fit together.
