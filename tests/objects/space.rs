@@ -123,7 +123,7 @@ async fn unuploaded_objects_are_capped_and_never_evicted() {
 }
 
 /// The share has 33 pages, so the first pages of the put are stored while the others already wait. A put may exceed the
-/// share by its 16 pages in flight, and does so on a slow disk. Only a longer one is sure to fail.
+/// share by its 16 pages in flight, so only a longer one is sure to fail.
 #[tokio::test]
 async fn a_put_that_fills_the_journals_waits_for_one_timeout_and_not_for_two() {
     const TIMEOUT: Duration = Duration::from_secs(8);
