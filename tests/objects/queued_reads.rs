@@ -7,9 +7,9 @@ use crate::{
 };
 use futures::future::join_all;
 use quarry_client::{Client, GetError, Object, ObjectError, ObjectOptions};
-use quarry_tests::{soon, strace::Strace};
+use quarry_tests::{Signal, soon, strace::Strace};
 use std::time::Duration;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 const TIMEOUT: Duration = Duration::from_secs(4);
 /// How many delays the last read waits for.
@@ -36,8 +36,8 @@ async fn delay_reads(rig: &Rig, delay: &str) -> Strace {
     Strace::attach(rig.cluster.pid(FIRST).unwrap(), &rig.cluster.dir().join("trace"), &arguments).await
 }
 
-/// Reads all `objects` at once from a slow disk, and then `last` from a hung one. Returns the error of that read.
-async fn read_slowly(rig: &Rig, objects: &[Object], last: &Object) -> ObjectError {
+/// Reads all `objects` at once from a slow disk.
+async fn read_slowly(rig: &Rig, objects: &[Object]) {
     let strace = delay_reads(rig, DELAY).await;
     let began = Instant::now();
     for found in join_all(objects.iter().map(|object| object.read(0..u64::MAX))).await {
@@ -45,36 +45,58 @@ async fn read_slowly(rig: &Rig, objects: &[Object], last: &Object) -> ObjectErro
     }
     assert!(began.elapsed() > TIMEOUT, "the reads did not queue");
     strace.detach().await;
+}
 
+/// Silences the node for over a timeout, as a full link can. Only the client whose reads have `queued` waits for it.
+async fn read_through_a_stall(rig: &mut Rig, queued: &Object, idle: &Object) {
+    rig.cluster.kill(FIRST, Signal::STOP).await.unwrap();
+    let stall = async {
+        idle.read(0..u64::MAX).await.map(drop).unwrap_err();
+        sleep(TIMEOUT / 8).await;
+        rig.cluster.kill(FIRST, Signal::CONT).await.unwrap();
+    };
+    let (found, ()) = tokio::join!(queued.read(0..u64::MAX), stall);
+    assert!(found.unwrap() == content("any", SMALL));
+}
+
+async fn read_from_a_hung_disk(rig: &Rig, object: &Object) -> ObjectError {
     let strace = delay_reads(rig, "60s").await;
-    let error = last.read(0..u64::MAX).await.map(drop).unwrap_err();
+    let error = object.read(0..u64::MAX).await.map(drop).unwrap_err();
     strace.detach().await;
     error
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn reads_wait_for_a_slow_disk_and_fail_on_a_hung_one() {
-    let (rig, site) = start().await;
+    let (mut rig, site) = start().await;
     site.put_manual("any", SMALL).await;
     let clients = join_all((1..ROUNDS).map(|_| rig.client())).await;
     let opened = join_all(clients.iter().map(|client| open(client, &site, "any"))).await;
+    let idle_client = rig.client().await;
+    let idle = open(&idle_client, &site, "any").await;
 
     // Each client starts 32 reads, and its others wait for these.
     let objects: Vec<_> = opened.iter().cycle().take(32 * ROUNDS).cloned().collect();
-    let error = read_slowly(&rig, &objects, &opened[0]).await;
+    read_slowly(&rig, &objects).await;
+    read_through_a_stall(&mut rig, &opened[0], &idle).await;
+    let error = read_from_a_hung_disk(&rig, &opened[0]).await;
     assert!(matches!(error, ObjectError::Get(GetError::Unreachable { .. })), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn reads_wait_for_a_slow_origin_and_fail_on_a_hung_one() {
-    let (rig, site) = start().await;
+    let (mut rig, site) = start().await;
     let client = rig.client().await;
     let mut objects = Vec::new();
     for key in (0..=4 * ROUNDS).map(|number| number.to_string()) {
         site.store.put(&key, content("any", SMALL)).await;
         objects.push(open(&client, &site, &key).await);
     }
+    let idle_client = rig.client().await;
+    let idle = open(&idle_client, &site, "1").await;
 
-    let error = read_slowly(&rig, &objects[1..], &objects[0]).await;
+    read_slowly(&rig, &objects[1..]).await;
+    read_through_a_stall(&mut rig, &objects[1], &idle).await;
+    let error = read_from_a_hung_disk(&rig, &objects[0]).await;
     assert!(error.to_string().contains("the origin"), "{error}");
 }

@@ -16,6 +16,7 @@ const CHECK_PERIOD: Duration = Duration::from_millis(500);
 pub(crate) struct Patience {
     /// `None` if the deadline never moves.
     limit: Option<TimeLimit>,
+    began: Instant,
     activity: Activity,
     state: Mutex<State>,
 }
@@ -31,7 +32,7 @@ struct State {
 impl Patience {
     pub(crate) fn fixed(deadline: Instant) -> Self {
         let state = Mutex::new(State { deadline, has_advanced: false, setbacks: 0 });
-        Self { limit: None, activity: Activity::default(), state }
+        Self { limit: None, began: Instant::now(), activity: Activity::default(), state }
     }
 
     pub(crate) fn moving(limit: TimeLimit) -> Self {
@@ -40,6 +41,10 @@ impl Patience {
 
     pub(crate) const fn is_moving(&self) -> bool {
         self.limit.is_some()
+    }
+
+    pub(crate) fn elapsed(&self) -> Duration {
+        self.began.elapsed()
     }
 
     /// When the read ends unless it advances.

@@ -207,7 +207,12 @@ impl StagedReader {
     /// Records that a read has advanced, also for the reads that wait behind it.
     pub(super) fn record_progress(&self, patience: &Patience) {
         patience.record_progress();
-        self.traffic.reads.record();
+        self.traffic.record_progress(patience.elapsed());
+    }
+
+    /// Whether a silent node may be behind a full link, rather than dead.
+    pub(crate) fn is_congested(&self) -> bool {
+        self.traffic.is_congested()
     }
 
     /// Reads the staged bytes that `partial` lacks, and verifies all. They are empty if they went `into` a buffer.

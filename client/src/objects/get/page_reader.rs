@@ -9,7 +9,7 @@ use super::{plan::PageRequest, recent::SeenPages, table, tally::Tally};
 use crate::{
     boxed,
     endpoints::buffers::Buffer,
-    error::GetError,
+    error::{CallError, GetError},
     limits::{TimeLimit, patience::Patience},
     metrics,
     objects::{
@@ -66,6 +66,29 @@ impl PageReader {
     /// page, they may go there instead.
     #[boxed]
     pub(crate) async fn read(
+        &self,
+        page: &PageRequest,
+        into: &mut Option<Buffer>,
+        limit: TimeLimit,
+    ) -> Result<PageBytes, ObjectError> {
+        let result = self.attempt(page, into, limit).await;
+        let is_unanswered = matches!(
+            result,
+            Err(ObjectError::Get(GetError::Unreachable { .. }) | ObjectError::Call(CallError::Unreachable { .. }))
+        );
+
+        // On full links TCP stalls single connections for seconds, and now and then all that a page has tried. The
+        // nodes' notices are then stuck too, although their queues advance.
+        let has_time = limit.step() < limit.end();
+        if is_unanswered && has_time && self.objects.shared.reader.staged.is_congested() {
+            tracing::debug!(key = %self.stat.key, page = page.number, "no answer under load, reading the page again");
+            return self.attempt(page, into, limit).await;
+        }
+        result
+    }
+
+    /// Tries all sources of a page, until it has not advanced for one timeout.
+    async fn attempt(
         &self,
         page: &PageRequest,
         into: &mut Option<Buffer>,
