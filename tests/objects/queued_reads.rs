@@ -74,12 +74,15 @@ async fn reads_wait_for_a_slow_disk_and_fail_on_a_hung_one() {
     let opened = join_all(clients.iter().map(|client| open(client, &site, "any"))).await;
     let idle_client = rig.client().await;
     let idle = open(&idle_client, &site, "any").await;
+    // A read that has failed on the journals has its page loaded into memory, where a hung disk would not matter.
+    site.put_manual("unread", SMALL).await;
+    let unread = open(&clients[0], &site, "unread").await;
 
     // Each client starts 32 reads, and its others wait for these.
     let objects: Vec<_> = opened.iter().cycle().take(32 * ROUNDS).cloned().collect();
     read_slowly(&rig, &objects).await;
     read_through_a_stall(&mut rig, &opened[0], &idle).await;
-    let error = read_from_a_hung_disk(&rig, &opened[0]).await;
+    let error = read_from_a_hung_disk(&rig, &unread).await;
     assert!(matches!(error, ObjectError::Get(GetError::Unreachable { .. })), "{error}");
 }
 
