@@ -99,11 +99,14 @@ impl PageReader {
         }
         // The first pass waits for no holder, because the origin may have the object by now.
         let patience = Patience::moving(limit);
-        let mut waits_for_holders = false;
+        let mut first_error = None;
         loop {
+            let waits_for_holders = first_error.is_some();
             // A success, a failed call and a fabric error end the read. After any other error, the shard tells whether
             // the object was deleted, or can be read from the origin.
             let error = match self.read_cluster(page, into, waits_for_holders, &patience).await {
+                // The second pass may be left too little time for a call to the shard, which is then not to blame.
+                Err(late @ ObjectError::Call(CallError::Unreachable { .. })) => return Err(first_error.unwrap_or(late)),
                 Err(error) if !matches!(error, ObjectError::Call(_) | ObjectError::Get(GetError::Fabric(_))) => error,
                 result => return result,
             };
@@ -124,7 +127,7 @@ impl PageReader {
             if waits_for_holders || !error.is_retryable() || patience.left().is_zero() {
                 return Err(error);
             }
-            waits_for_holders = true;
+            first_error = Some(error);
         }
     }
 
