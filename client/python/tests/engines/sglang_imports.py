@@ -2,6 +2,7 @@
 
 import importlib
 import os
+import pickle
 import sys
 from importlib.machinery import ModuleSpec
 from importlib.util import find_spec, module_from_spec
@@ -14,6 +15,8 @@ if find_spec("dill") is None:
     # Torch would call the stand-in while it is imported.
     importlib.import_module("torch")
     sys.modules["dill"] = module_from_spec(ModuleSpec("dill", None))
+    # SGLang 0.5.23 serializes one such processor while it is imported.
+    vars(sys.modules["dill"]).update(dumps=pickle.dumps)
 
 # SGLang 0.5.23 imports this module to print in notebooks. Other tests must not find the stand-in.
 if find_spec("IPython") is None:
