@@ -110,7 +110,7 @@ class QuarryTier(Tier):
         self._lookups = Lookups(self.client, self._submit)
 
         connector = self._connector = Connector(engine.connector)
-        self._filters_offers = False
+        self._has_manager_hooks = False
         self._room = Room(connector, len(self.memory))
         self._admission = Admission(connector, self._room, self._ask, self.block_size_bytes, extra_wait)
         if self.can_read:
@@ -170,7 +170,6 @@ class QuarryTier(Tier):
     @contained()
     def serve_external_requests(self, parent: object) -> None:
         """vLLM calls this once in each step, at the last moment at which a load can start."""
-        self._pin_arrived()
         self._observe_computing()
         for request_id, request in list(self._requests.items()):
             if request.plan and request.plan.prompt.is_running:
@@ -184,8 +183,9 @@ class QuarryTier(Tier):
         self._keys.holds_kv |= bool(context.new_req_ids)
         self._lookups.send()
         # vLLM creates the manager after its tiers, so the constructor cannot do this.
-        if not self._filters_offers:
-            self._filters_offers = True
+        if not self._has_manager_hooks:
+            self._has_manager_hooks = True
+            self._connector.after_results(self._pin_arrived)
             self._connector.filter_offers(self, self._due_for_refresh)
 
     @contained()
@@ -213,6 +213,8 @@ class QuarryTier(Tier):
         while self._running:
             self._queue.wait(timeout=1.0)
             self._poll()
+        # vLLM takes these results before the reset, which would forget their pins.
+        self._arrived.clear()
 
     @contained()
     def shutdown(self) -> None:
@@ -242,7 +244,6 @@ class QuarryTier(Tier):
         context = prompt.context
         if HOOKS.failure or not context.load_tier_filter.allows(self.medium, self.locality):
             return Walk(prompt.limit)
-        self._pin_arrived()
         return self._admission.decide(self._request(context), prompt)
 
     @contained(lambda _tier, keys, _context: keys)
@@ -299,6 +300,7 @@ class QuarryTier(Tier):
             if request := self._requests.get(job.req_context.req_id):
                 request.fail_load(job.keys)
 
+    @contained()
     def _pin_arrived(self) -> None:
         """A loaded chunk can be pinned only after vLLM has taken its job's result."""
         arrived, self._arrived = self._arrived, []

@@ -39,6 +39,7 @@ _CALLS = [
     f"{_MANAGER}:TieringOffloadingManager._cascade_existing_chunks_to_request_level_tiers",
     f"{_MANAGER}:TieringOffloadingManager._flush_pending_promotions",
     f"{_MANAGER}:TieringOffloadingManager._maybe_process_finished_jobs",
+    f"{_MANAGER}:TieringOffloadingManager._process_finished_jobs",
     "vllm.distributed.kv_transfer.kv_connector.v1.offloading.scheduler:OffloadingConnectorScheduler._lookup",
 ]
 if not VLLM.is_before((0, 36)):

@@ -116,6 +116,21 @@ class Connector:
 
         manager._cascade_existing_chunks_to_request_level_tiers = offer_selected
 
+    def after_results(self, callback: Callable[[], None]) -> None:
+        """Calls `callback` whenever vLLM has taken the results of its tiers' jobs.
+
+        vLLM also takes them just before it evicts for a store, and calls no tier in between. Before 0.36, it does not
+        protect the chunks that have just been loaded.
+        """
+        manager = self._scheduler.manager
+        take = manager._process_finished_jobs
+
+        def take_and_call(*arguments: Any, **options: Any) -> None:
+            take(*arguments, **options)
+            callback()
+
+        manager._process_finished_jobs = take_and_call
+
     def start_load(self, prompt: Prompt) -> None:
         """Repeats the scheduler's last query about a waiting request, which vLLM allows at any time in a step."""
         self._scheduler.get_num_new_matched_tokens(prompt.request, prompt.wanted.start, prompt.limit)

@@ -69,6 +69,44 @@ def test_a_loaded_hit_stays_while_it_waits_for_the_gpu(small: Start) -> None:
     assert engine.tier.client.stats().loads.blocks == 64
 
 
+def test_a_store_does_not_evict_a_hit_that_has_just_arrived(small: Start) -> None:
+    serve(small(), [prompt(0, 8)])
+    engine = small(room=16)
+    hit = engine.add(prompt(0, 8))
+    engine.add(prompt(1, 16))
+    engine.step_and_wait()
+    tier, results, store = engine.tier, engine.tier.get_finished_jobs, engine.manager.prepare_store
+
+    def store_as_the_load_ends(*arguments: Any, **options: Any) -> Any:
+        eventually(lambda: tier._poll() or not tier._admission.loading)
+        with patch.object(tier, "get_finished_jobs", results):
+            return store(*arguments, **options)
+
+    with (
+        patch.object(tier, "get_finished_jobs", return_value=[]),
+        patch.object(engine.manager, "prepare_store", side_effect=store_as_the_load_ends) as stored,
+    ):
+        eventually(lambda: engine.step() or stored.called)
+    # vLLM 0.36 has pins of its own, which would hide the lack of ours.
+    pinned = len(tier._room._pinned)
+
+    assert (engine.finish(hit) // BLOCK_TOKENS, tier.client.stats().loads.blocks, pinned) == (8, 8, 8)
+
+
+def test_a_hit_that_arrives_during_a_reset_leaves_no_pin(small: Start) -> None:
+    serve(small(), [prompt(0, 8)])
+    engine = small()
+    hit = engine.add(prompt(0, 8))
+    engine.step_and_wait()
+    with patch.object(engine.tier, "get_finished_jobs", return_value=[]):
+        engine.step()
+    assert engine.tier._admission.loading
+
+    assert engine.core.reset_prefix_cache(reset_connector=True)
+    assert not engine.tier._room._pinned
+    engine.finish(hit)
+
+
 def test_a_miss_passes_waiting_hits_and_short_hits_overtake_a_long_one_by_its_size(small: Start) -> None:
     long, short = [prompt(n, 16) for n in range(2)], [prompt(n, 4) for n in range(2, 10)]
     serve(small(), long + short)
