@@ -1,7 +1,11 @@
-//! Tries each kind of request against an origin, for `quarry origin check`.
+//! Tries each kind of request once against an origin, for `quarry origin check`.
 //!
 //! The *probe* is the small object that the check writes. An upload *stages* its bytes, and then *commits* them, which
 //! creates the object. *Create-once* means that the origin refuses a commit to a key that is taken.
+
+mod create_once;
+
+pub(crate) use create_once::creates_once;
 
 use crate::{
     Change, FailureKind, HeadReply, ListRequest, Origin, OriginError, OriginTime, Part, Revision, Upload,
@@ -45,12 +49,15 @@ pub async fn check(origin: &dyn Origin, read_only: bool) -> Vec<Step> {
     let mut second = probe(&key, PROBE);
     let upload = async {
         origin.check_writable().await?;
-        stage(origin, &mut first).await
+        first.id = origin.begin(&first).await?;
+        stage(origin, &first).await
     };
     if let Some(receipt) = steps.run("upload", upload).await {
-        let create = async { done(commit(origin, &first, receipt).await?, "an object has the probe's name") };
+        let create = async { done(commit(origin, &first, &receipt).await?, "an object has the probe's name") };
         let create_again = async {
-            if is_refused(origin, &mut second).await? {
+            second.id = origin.begin(&second).await?;
+            let receipt = stage(origin, &second).await?;
+            if is_refused(origin, &second, &receipt).await? {
                 Ok(())
             } else {
                 Err(refused("the origin replaced an object: it does not support conditional writes"))
@@ -66,36 +73,6 @@ pub async fn check(origin: &dyn Origin, read_only: bool) -> Vec<Step> {
         let _ = timeout(STEP_TIMEOUT, origin.abort(upload)).await;
     }
     steps.0
-}
-
-/// Whether the origin refuses to commit over an object. An empty object is tried too, because it takes another request.
-pub(crate) async fn creates_once(origin: &dyn Origin) -> Result<bool, OriginError> {
-    let key = random_key();
-    let mut uploads = [PROBE, PROBE, &[]].map(|bytes| probe(&key, bytes));
-    let [first, second, empty] = &mut uploads;
-    let check = async {
-        let receipt = stage(origin, first).await?;
-        done(commit(origin, first, receipt).await?, "an object has the probe's name")?;
-        Ok(is_refused(origin, second).await? && is_refused(origin, empty).await?)
-    };
-    let result = within_timeout(check).await;
-    // The verdict stands even if the credentials cannot delete.
-    if !uploads[0].id.is_empty() {
-        let _ = timeout(STEP_TIMEOUT, delete(origin, &key)).await;
-    }
-    for upload in uploads.iter().filter(|upload| !upload.id.is_empty()) {
-        let _ = timeout(STEP_TIMEOUT, origin.abort(upload)).await;
-    }
-    result
-}
-
-async fn is_refused(origin: &dyn Origin, upload: &mut Upload) -> Result<bool, OriginError> {
-    let receipt = stage(origin, upload).await?;
-    match commit(origin, upload, receipt).await? {
-        Change::ConditionFailed => Ok(true),
-        Change::Done => Ok(false),
-        Change::Failed(error) | Change::Unanswered(error) => Err(error),
-    }
 }
 
 async fn within_timeout<T>(work: impl Future<Output = Result<T, OriginError>>) -> Result<T, OriginError> {
@@ -132,16 +109,24 @@ fn probe(key: &ObjectKey, bytes: &[u8]) -> Upload {
     }
 }
 
-async fn stage(origin: &dyn Origin, upload: &mut Upload) -> Result<String, OriginError> {
-    upload.id = origin.begin(upload).await?;
+async fn stage(origin: &dyn Origin, upload: &Upload) -> Result<String, OriginError> {
     let bytes = if upload.layout.length() == 0 { &[] } else { PROBE };
     let body = stream::iter([Ok(Bytes::from_static(bytes))]).boxed();
     origin.stage(upload, Part { number: 0, crc: upload.checksum.0, body }).await
 }
 
-async fn commit(origin: &dyn Origin, upload: &Upload, receipt: String) -> Result<Change, OriginError> {
+async fn commit(origin: &dyn Origin, upload: &Upload, receipt: &str) -> Result<Change, OriginError> {
     let head = origin.head(&upload.key).await?;
-    Ok(origin.commit(upload, &[receipt], not_after(&head)).await)
+    Ok(origin.commit(upload, &[receipt.to_owned()], not_after(&head)).await)
+}
+
+/// Commits an upload whose key is taken.
+async fn is_refused(origin: &dyn Origin, upload: &Upload, receipt: &str) -> Result<bool, OriginError> {
+    match commit(origin, upload, receipt).await? {
+        Change::ConditionFailed => Ok(true),
+        Change::Done => Ok(false),
+        Change::Failed(error) | Change::Unanswered(error) => Err(error),
+    }
 }
 
 async fn read(origin: &dyn Origin, upload: &Upload) -> Result<(), OriginError> {

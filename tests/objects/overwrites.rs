@@ -174,7 +174,7 @@ async fn a_large_key_that_is_overwritten_during_each_of_its_uploads_reaches_the_
 async fn a_key_that_is_overwritten_faster_than_the_origin_answers_is_uploaded() {
     let rig = Rig::shared().await;
     let site = site(&rig, Backend::Azure).await;
-    site.store.add_latency();
+    site.store.add_latency(Duration::from_millis(100));
     let ticks = stream::unfold(tokio::time::interval(Duration::from_millis(40)), async |mut interval| {
         Some((interval.tick().await, interval))
     });

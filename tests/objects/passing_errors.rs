@@ -4,7 +4,7 @@ use crate::{
     proxy::{Injection, Step},
     rig::{Rig, Setup},
     site::{ONE_PART, PATIENCE, SMALL, Site, content},
-    store::Backend,
+    store::{Backend, Store},
 };
 use futures::future::join_all;
 use quarry_client::{ObjectOptions, ObjectsSpec, UploadMode, UploadState};
@@ -34,8 +34,8 @@ async fn rig() -> Arc<Rig> {
     rig
 }
 
-/// A namespace whose store has passed the check of conditional writes. That check can outlast the creation, and it takes a
-/// new key each time, so an injection would fail it for ever.
+/// A namespace whose store has passed the check of conditional writes. That check can outlast the creation, and it starts
+/// again with a new key if its first request fails, so an injection into that request would fail it for ever.
 async fn checked_site(rig: &Rig, backend: Backend) -> Site {
     let site = rig.site_with(backend, |spec| spec.overwrite(true)).await;
     let other = site.mirror().await.with_options(ObjectOptions::new().wait_for_origin(PATIENCE));
@@ -191,4 +191,36 @@ async fn a_store_that_rejects_conditional_commits_gets_only_namespaces_that_neve
     let error = eventually(PATIENCE, "the namespace is refused", create).await.to_string();
     assert!(error.contains("400 NotImplemented") && error.contains("never"), "{error}");
     client.create_objects(spec().upload(UploadMode::Never)).await.unwrap();
+}
+
+/// Creates the first namespace of a store, and waits for the upload of an object.
+async fn upload_first_object(rig: &Rig, store: &Store) {
+    let spec = ObjectsSpec::new(fresh_name("objects")).origin(store.url());
+    let objects = rig.client().await.create_objects(spec).await.unwrap();
+    let waiting = objects.with_options(ObjectOptions::new().wait_for_origin(2 * PATIENCE));
+    waiting.put("first", content("first", SMALL)).await.unwrap();
+    assert_eq!(store.get("first").await, Some(content("first", SMALL)));
+}
+
+/// The check has 17 requests, so it takes longer than a call to a data node may last.
+#[tokio::test]
+async fn a_store_that_takes_seconds_for_each_request_passes_the_check_of_conditional_writes() {
+    let rig = rig().await;
+    let store = rig.store(Backend::S3).await;
+    store.add_latency(Duration::from_secs(2));
+    Box::pin(upload_first_object(&rig, &store)).await;
+}
+
+#[tokio::test]
+async fn a_store_that_throttles_passes_the_check_of_conditional_writes_and_keeps_no_probe() {
+    let rig = rig().await;
+    let store = rig.store(Backend::S3).await;
+    let steps = [Step::Look, Step::Stage, Step::Commit, Step::Abort, Step::Delete];
+    store.inject(Injection::new(&steps, &[(503, "SlowDown")], Duration::ZERO));
+    Box::pin(upload_first_object(&rig, &store)).await;
+    assert_eq!(Vec::from_iter(store.end_injection()), steps);
+
+    // S3 removes only an empty bucket.
+    store.remove("first").await;
+    store.remove_container().await;
 }

@@ -23,8 +23,6 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-const LATENCY: Duration = Duration::from_millis(100);
-
 type Fault = Box<dyn Error + Send + Sync>;
 
 /// The kind of a request, on Azure or S3.
@@ -109,8 +107,8 @@ struct Rules {
     down: BTreeSet<String>,
     /// The containers whose requests lose their `If-None-Match`.
     unconditional: BTreeSet<String>,
-    /// The containers whose requests take [`LATENCY`] longer.
-    distant: BTreeSet<String>,
+    /// How much longer the requests of a container take.
+    latencies: BTreeMap<String, Duration>,
     /// By container.
     injections: BTreeMap<String, Injection>,
     traps: Vec<(Step, String, oneshot::Sender<Held>)>,
@@ -151,8 +149,8 @@ impl Proxy {
         injection.began.into_keys().map(|(step, _)| step).collect()
     }
 
-    pub(crate) fn add_latency(&self, container: &str) {
-        self.rules.lock().unwrap().distant.insert(container.to_owned());
+    pub(crate) fn add_latency(&self, container: &str, latency: Duration) {
+        self.rules.lock().unwrap().latencies.insert(container.to_owned(), latency);
     }
 
     pub(crate) fn ignore_conditions(&self, container: &str) {
@@ -248,9 +246,9 @@ async fn handle(
     let (head, body) = request.into_parts();
     let mut request = Request::from_parts(head, body.collect().await?.to_bytes());
     let (step, path) = (Step::of(&request), request.uri().path().to_owned());
-    let is_distant = path.split('/').any(|segment| rules.lock().unwrap().distant.contains(segment));
-    if is_distant {
-        tokio::time::sleep(LATENCY).await;
+    let latency = path.split('/').find_map(|segment| rules.lock().unwrap().latencies.get(segment).copied());
+    if let Some(latency) = latency {
+        tokio::time::sleep(latency).await;
     }
     let trap = {
         let mut rules = rules.lock().unwrap();

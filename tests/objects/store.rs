@@ -14,6 +14,7 @@ use std::{
     fs, io,
     path::{Path, PathBuf},
     sync::{Arc, RwLock, Weak},
+    time::Duration,
 };
 use tokio::{sync::Mutex, task::spawn_blocking};
 
@@ -163,8 +164,8 @@ impl Store {
     }
 
     /// Delays every request, like a distant cloud.
-    pub(crate) fn add_latency(&self) {
-        self.cloud().proxy.add_latency(&self.container);
+    pub(crate) fn add_latency(&self, latency: Duration) {
+        self.cloud().proxy.add_latency(&self.container, latency);
     }
 
     /// Makes every later commit replace an existing object.

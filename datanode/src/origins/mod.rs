@@ -7,6 +7,7 @@
 //! | `service` | routing the gRPC calls |
 //! | `namespaces` | fetching policies, and the clients and limits of each namespace |
 //! | `requests` | the calls that map to one request: head, list, and the start and end of an upload |
+//! | `create_once` | the check of a store's conditional writes |
 //! | `upload` | sending the parts of objects |
 //! | `read_through` | sharing and caching reads of the origin |
 //!
@@ -16,6 +17,7 @@
 
 mod absent;
 mod config;
+mod create_once;
 mod failure;
 mod folders;
 mod messages;

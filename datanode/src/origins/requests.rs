@@ -98,19 +98,6 @@ pub(crate) async fn check(
     Ok(v1::CheckOriginReply { steps: steps.collect() })
 }
 
-/// Tests whether the origin refuses a conditional create of an object that exists.
-pub(crate) async fn check_create_once(
-    namespaces: &Namespaces,
-    request: v1::CheckCreateOnceRequest,
-    deadline: Instant,
-) -> Result<v1::CheckCreateOnceReply, OriginCallError> {
-    let origin = namespaces.client_of(objects::origin(&request.origin)?, deadline).await?;
-    // The task survives the call, so that it removes the object that it writes.
-    let task = tokio::spawn(in_current_call(async move { origin.check_create_once().await }));
-    let check = async { task.await.map_err(|error| unavailable(format!("the check was interrupted: {error}")))? };
-    Ok(v1::CheckCreateOnceReply { failure: None, passed: send(Operation::Check, deadline, check).await? })
-}
-
 /// Begins a multipart upload. If the request already has an upload ID, lists the parts that the origin has of it.
 pub(crate) async fn begin(
     namespaces: &Namespaces,

@@ -3,6 +3,7 @@
 use super::{
     absent,
     config::{OriginConfig, TransferMemory},
+    create_once::CreateOnceChecks,
     failure::respond,
     folders::Inspector,
     messages::change_reply,
@@ -29,6 +30,7 @@ type Reply<T> = Result<Response<T>, Status>;
 pub(crate) struct OriginService {
     namespaces: Arc<Namespaces>,
     inspector: Inspector,
+    create_once: CreateOnceChecks,
     stager: Arc<Stager>,
     read_through: Arc<ReadThrough>,
 }
@@ -50,6 +52,7 @@ impl OriginService {
         let settings = Arc::new(Settings::new(config.folder.clone()));
         Self {
             inspector: Inspector::new(Arc::clone(&settings)),
+            create_once: CreateOnceChecks::default(),
             namespaces: Arc::new(Namespaces::new(cluster, config, settings)),
             stager: Arc::new(Stager::new(sources, throttle, uploads.node_bytes, stop)),
             read_through: Arc::new(ReadThrough::new(cache, staging, reads.node_bytes)),
@@ -100,7 +103,7 @@ impl Origins for OriginService {
 
     async fn check_create_once(&self, request: Request<v1::CheckCreateOnceRequest>) -> Reply<v1::CheckCreateOnceReply> {
         let deadline = call_deadline(request.metadata());
-        let result = requests::check_create_once(&self.namespaces, request.into_inner(), deadline).await;
+        let result = self.create_once.check(&self.namespaces, request.into_inner(), deadline).await;
         respond(result, |failure| v1::CheckCreateOnceReply { failure, passed: false })
     }
 
