@@ -61,7 +61,9 @@ class _Base(Handle[_native.Namespace]):
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name!r}, durable={self.durable}, copies={self.copies}>"
 
-    def _pin(self, keys: Key | Iterable[Key], ttl: float, timeout: float | None) -> Call[_native.Pin]:
+    def _pin(self, keys: Key | Iterable[Key], ttl: float | timedelta, timeout: float | None) -> Call[_native.Pin]:
+        if isinstance(ttl, timedelta):
+            ttl = ttl.total_seconds()
         return self._native.pin([keys] if isinstance(keys, str | bytes) else list(keys), ttl, timeout)
 
 
@@ -193,7 +195,7 @@ class Namespace(_Base):
     delete = blocking(delete)
     delete_many = blocking(delete_many)
 
-    def pin(self, keys: Key | Iterable[Key], *, ttl: float = 30.0, timeout: float | None = None) -> Pin:
+    def pin(self, keys: Key | Iterable[Key], *, ttl: float | timedelta = 30.0, timeout: float | None = None) -> Pin:
         """Keeps the current values readable despite eviction, replaces and deletes.
 
         If this process dies, the pin ends within `ttl` seconds, at most 600.
@@ -228,7 +230,7 @@ class AsyncNamespace(_Base):
     delete = awaitable(delete)
     delete_many = awaitable(delete_many)
 
-    async def pin(self, keys: Key | Iterable[Key], *, ttl: float = 30.0, timeout: float | None = None) -> AsyncPin:
+    async def pin(self, keys: Key | Iterable[Key], *, ttl: float | timedelta = 30.0, timeout: float | None = None) -> AsyncPin:
         """See `Namespace.pin`."""
         return AsyncPin(await run(self._pin(keys, ttl, timeout)))
 

@@ -188,6 +188,14 @@ def test_a_pin_renews_itself_and_keeps_replaced_and_deleted_values(namespace: Na
         pin.get("a")
 
 
+def test_the_ttl_of_a_pin_may_be_a_timedelta(namespace: Namespace) -> None:
+    namespace.put("key", b"1")
+    with namespace.pin("key", ttl=timedelta(minutes=10)) as pin:
+        assert pin.get("key") == b"1"
+    with pytest.raises(qs.InvalidArgumentError):
+        namespace.pin("key", ttl=timedelta(minutes=11))
+
+
 def test_collected_pins_do_not_count_against_the_limit_of_128(namespace: Namespace) -> None:
     namespace.put("key", b"1")
     for _ in range(200):
