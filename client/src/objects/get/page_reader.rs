@@ -77,8 +77,8 @@ impl PageReader {
             Err(ObjectError::Get(GetError::Unreachable { .. }) | ObjectError::Call(CallError::Unreachable { .. }))
         );
 
-        // On full links TCP stalls single connections for seconds, and now and then all that a page has tried. The
-        // nodes' notices are then stuck too, although their queues advance.
+        // On full links, single connections stall for seconds. If that hits all that a page has tried, the nodes'
+        // notices are stuck too, so their silence does not show that they are down.
         let has_time = limit.step() < limit.end();
         if is_unanswered && has_time && self.objects.shared.reader.staged.is_congested() {
             tracing::debug!(key = %self.stat.key, page = page.number, "no answer under load, reading the page again");
