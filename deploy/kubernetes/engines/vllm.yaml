@@ -34,6 +34,8 @@ spec:
             - Qwen/Qwen3-0.6B
             - --max-model-len=8192
             - --enable-prompt-tokens-details
+            # Gives vLLM time to free its CPU tier when it stops.
+            - --shutdown-timeout=10
             - --kv-transfer-config
             # So small a model may compute a prompt sooner than it loads it. extra_wait makes it take the hit anyway.
             - |
