@@ -8,7 +8,7 @@ programs_of() {
     case $1 in
         programs) echo kubectl promtool chromium systemd-analyze ;;
         manual | origins | verbs | checkpoints | s3) echo micromamba ;;
-        deploy) echo mmdebstrap kubectl podman runc iptables nsenter ;;
+        deploy) echo mmdebstrap kubectl podman runc /usr/lib/podman/{netavark,aardvark-dns} iptables ip nsenter ;;
         kubernetes) echo micromamba mmdebstrap buildah catatonit containerd runc /usr/lib/cni/ptp iptables ip curl openssl ;;
         overload) echo ip tc curl unshare ;;
         soak) echo ip curl unshare nsenter mkfs.ext4 ;;
