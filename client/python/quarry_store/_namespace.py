@@ -230,7 +230,9 @@ class AsyncNamespace(_Base):
     delete = awaitable(delete)
     delete_many = awaitable(delete_many)
 
-    async def pin(self, keys: Key | Iterable[Key], *, ttl: float | timedelta = 30.0, timeout: float | None = None) -> AsyncPin:
+    async def pin(
+        self, keys: Key | Iterable[Key], *, ttl: float | timedelta = 30.0, timeout: float | None = None
+    ) -> AsyncPin:
         """See `Namespace.pin`."""
         return AsyncPin(await run(self._pin(keys, ttl, timeout)))
 
