@@ -1,6 +1,11 @@
 """Starts a local cluster and two vLLM servers, and asks both the same question. `tools/demo --vllm` runs it."""
 
+import signal
+import sys
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
 
 import quarry_store
 from vllm_server import Answer, Server, documented_transfer, serve
@@ -9,24 +14,33 @@ from weights import MODEL, download
 PROMPT = " ".join(f"Crate {n} of stone weighs {n * 37 % 101} tons." for n in range(40)) + " Crate 7 of stone weighs"
 
 
+@contextmanager
+def start(name: str, model: Path, cluster: Path) -> Iterator[Server]:
+    print(f"Starting the {name} server, which takes a minute or more.", file=sys.stderr)
+    with serve(model, documented_transfer(cluster)) as server:
+        yield server
+
+
 def ask(name: str, server: Server) -> Answer:
     began = time.monotonic()
     answer = server.ask(PROMPT)
     print(
         f"{name} server: {answer.cached_tokens} of {answer.prompt_tokens} prompt tokens from Quarry, "
-        f"answered {answer.text!r} in {time.monotonic() - began:.1f} s"
+        f"answered {answer.text!r} in {time.monotonic() - began:.1f} s",
+        flush=True,
     )
     return answer
 
 
 def main() -> None:
+    # By default, SIGTERM would end this process without stopping the servers.
+    signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
     model = download(offline=True)
     print(f"Starting a local cluster, and two vLLM servers with {MODEL} on the CPU.", flush=True)
     with quarry_store.up(data_nodes=1, memory="1GiB") as cluster:
         with cluster.connect() as client:
             client.create_namespace("kv", copies=1)
-        transfer = documented_transfer(cluster.file)
-        with serve(model, transfer) as first, serve(model, transfer) as second:
+        with start("first", model, cluster.file) as first, start("second", model, cluster.file) as second:
             cold = ask("first", first)
             # This waits until the prompt is stored.
             first.reset()
