@@ -59,7 +59,8 @@ async fn a_filling_disk_warns_then_stops_growth_until_it_has_room() {
     assert_eq!(values.get("kept").await.unwrap().unwrap().bytes, "value");
     assert!(values.delete("deleted").await.unwrap().is_some());
 
-    network(&format!("mount -o remount,size=256m {}", disk.display()));
+    // By default, `mount` repeats the present options. Their `uid` is an ordinary user's, which this namespace rejects.
+    network(&format!("mount --options-mode ignore -o remount,size=256m {}", disk.display()));
     let late = cluster.client().await.namespace(&values.info().name).await.unwrap();
     soon("puts resume", async || late.put("new", "value").await.ok()).await;
     cluster.assert_converged().await;
