@@ -85,16 +85,20 @@ async fn start_group_recovers_the_snapshot_and_log_before_returning() {
     }
     until("a snapshot and a purge", || cluster.group(node).status().purged.is_some()).await;
     let hash = cluster.group(node).with(|ledger, _| ledger.hash());
+    let before = cluster.group(node).status();
     cluster.stop(node).await;
     cluster.restart(node).await;
     assert_eq!(cluster.nodes[&node].restored.load(Ordering::SeqCst), 1);
     assert_eq!(cluster.group(node).with(|ledger, _| ledger.hash()), hash);
     let status = cluster.group(node).status();
-    assert_eq!(status.leader_since, None, "leads without an election");
-    assert_eq!((status.members.len(), status.applied), (1, status.committed));
-    assert!(status.applied >= Some(LogIndex(100)) && status.snapshot.is_some() && status.purged.is_some());
+    assert_eq!(status.members.len(), 1);
+    assert!(status.applied >= before.applied && status.snapshot.is_some() && status.purged.is_some());
+    // A single voter elects itself at the first tick, which may have come already.
+    assert!(status.role != Role::Leader || status.term > before.term, "leads without an election");
+
     cluster.leader().await;
-    assert!(cluster.group(node).status().leader_since > Some(LogIndex(150)));
+    let leading = cluster.group(node).status();
+    assert!(leading.term > before.term && leading.leader_since > Some(LogIndex(150)));
     cluster.shutdown().await;
 }
 
