@@ -251,6 +251,11 @@ pub(crate) enum RetryAction {
     Resolve,
 }
 
+/// Describes a Commit that returned no outcome. A bare timeout would not say whom the client called.
+fn unconfirmed(fault: &Fault) -> String {
+    format!("the holders did not confirm the commit: {fault}")
+}
+
 /// Chooses the next step of a put after an attempt.
 pub(crate) fn after_put(attempt: &AttemptResult, progress: &PutProgress) -> PutStep {
     let own = progress.own;
@@ -310,7 +315,7 @@ pub(crate) fn after_put(attempt: &AttemptResult, progress: &PutProgress) -> PutS
                 indeterminate("an outcome came without the current version".to_owned())
             }
         },
-        AttemptResult::NoReply { fault, maybe_logged: true } => resolve(fault.to_string()),
+        AttemptResult::NoReply { fault, maybe_logged: true } => resolve(unconfirmed(fault)),
         AttemptResult::NoReply { fault, maybe_logged: false } => match fault {
             Fault::Refused(refusal)
                 if matches!(
@@ -324,7 +329,7 @@ pub(crate) fn after_put(attempt: &AttemptResult, progress: &PutProgress) -> PutS
             {
                 PutStep::GiveUp(fault.clone().into_error("the coordinating holder").into())
             }
-            fault => another_grant(fault.to_string()),
+            fault => another_grant(unconfirmed(fault)),
         },
         AttemptResult::TooFewWritten { written, needed, last } => {
             match another_grant(format!("{written} of {needed} holders stored the frame: {last}")) {
@@ -459,6 +464,16 @@ mod tests {
         let ahead = refused(Refusal::VersionAhead(v1::VersionAhead { version_ms: 9_000, wall_ms: 1_000, limit_ms: 5 }));
         let step = after_put(&AttemptResult::NoReply { fault: ahead, maybe_logged: false }, &progress());
         assert!(matches!(step, PutStep::GiveUp(PutError::ClockAhead { ahead }) if ahead == Duration::from_secs(8)));
+    }
+
+    #[test]
+    fn a_put_whose_commit_times_out_names_the_holders() {
+        for maybe_logged in [true, false] {
+            let silent = AttemptResult::NoReply { fault: Fault::TimedOut, maybe_logged };
+            let step = after_put(&silent, &PutProgress { left: Duration::ZERO, ..progress() });
+            let PutStep::GiveUp(error) = step else { panic!("{step:?}") };
+            assert!(error.to_string().contains("the holders did not confirm the commit: no answer in time"), "{error}");
+        }
     }
 
     #[test]
