@@ -144,7 +144,8 @@ class Copy(Action):
                 # fsspec's own rules drop folders from the name, depending on the matches and on the target.
                 if self.via.startswith("fsspec") and self.source.endswith("*"):
                     copies[path] += [onto, f"{self.target}/{basename(path)}"]
-                elif self.via.startswith("fsspec") and (path == root or self.via == "fsspec-list"):
+                elif self.via.startswith("fsspec") and (root in now.files or self.via == "fsspec-list"):
+                    # These sources are passed without a final slash, so they go into a target that is a folder.
                     copies[path].append(into)
         return Intent(
             copies=copies,

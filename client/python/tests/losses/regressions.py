@@ -94,4 +94,15 @@ REGRESSIONS = {
         _PLAIN,
         [*_TWO_STEPS, Save("url", "a/run/step-2/eval/step-1"), Move("gateway", "a/run", "a/run/step-2/eval")],
     ),
+    # Seed 1003767207, at commit 9cebe5e3. The oracle once looked for the folder's files directly in the target.
+    "fsspec_moves_a_key_and_the_folder_of_its_name_into_an_existing_folder": History(
+        _PLAIN,
+        _PLAIN,
+        [
+            Write("python", "a/data"),
+            Write("python", "a/data/weights"),
+            Write("python", "a/archive/notes"),
+            Move("fsspec", "a/data", "a/archive"),
+        ],
+    ),
 }
