@@ -258,9 +258,10 @@ async fn connecting_to_a_wrong_or_unreachable_cluster_fails() {
     let other = Cluster { uuid: quarry_client::ClusterUuid([8; 16]), ..good.clone() };
     let refused = Client::connect(other, short_timeout()).await;
     assert!(matches!(refused, Err(ConnectError::Call(CallError::Untrusted { .. }))), "{refused:?}");
-    // A port without a listener.
-    let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-    let unreachable = Cluster { metas: vec![format!("127.0.0.1:{port}")], ..good };
+    // A socket that does not listen keeps its port from other tests, and refuses connections.
+    let closed = tokio::net::TcpSocket::new_v4().unwrap();
+    closed.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let unreachable = Cluster { metas: vec![closed.local_addr().unwrap().to_string()], ..good };
     let refused = Client::connect(unreachable, short_timeout()).await;
     assert!(matches!(refused, Err(ConnectError::Call(CallError::Unreachable { .. }))), "{refused:?}");
 }

@@ -23,6 +23,7 @@ use std::{
 };
 use tempfile::TempDir;
 use tokio::{
+    net::TcpSocket,
     runtime::Runtime,
     time::{Instant, sleep},
 };
@@ -58,6 +59,9 @@ pub(crate) struct Node {
     pub(crate) address: SocketAddr,
     pub(crate) dir: TempDir,
     running: Option<(Runtime, MetaNode)>,
+    /// Bound, but not listening. It keeps the port from other tests while the node is down: all their clusters have the
+    /// same UUID and keys, so this node's peers would accept a stranger in its place.
+    _port: TcpSocket,
 }
 
 pub(crate) struct Cluster {
@@ -80,8 +84,12 @@ pub(crate) fn config(id: NodeId, dir: &TempDir, listen: SocketAddr, shards: u32)
 }
 
 impl Node {
-    async fn start(id: NodeId, dir: TempDir, listen: SocketAddr, shards: u32, tune: fn(&mut MetaConfig)) -> Self {
-        let mut node = Self { id, address: listen, dir, running: None };
+    async fn start(id: NodeId, dir: TempDir, shards: u32, tune: fn(&mut MetaConfig)) -> Self {
+        let port = TcpSocket::new_v4().unwrap();
+        port.set_reuseaddr(true).unwrap();
+        port.bind(([127, 0, 0, 1], 0).into()).unwrap();
+
+        let mut node = Self { id, address: port.local_addr().unwrap(), dir, running: None, _port: port };
         node.run(shards, tune).await;
         node
     }
@@ -99,7 +107,6 @@ impl Node {
             }
             sleep(PAUSE).await;
         };
-        self.address = started.address();
         self.running = Some((runtime, started));
     }
 
@@ -161,10 +168,7 @@ impl Cluster {
 
     /// Nodes 1 to `count`, not bootstrapped.
     pub(crate) async fn blank_of(count: u64, shards: u32, tune: fn(&mut MetaConfig)) -> Self {
-        let start = |id| {
-            let any = SocketAddr::from(([127, 0, 0, 1], 0));
-            Node::start(NodeId(id), tempfile::tempdir().unwrap(), any, shards, tune)
-        };
+        let start = |id| Node::start(NodeId(id), tempfile::tempdir().unwrap(), shards, tune);
         let nodes = futures::future::join_all((1..=count).map(start)).await;
         Self { nodes, shards, tune }
     }

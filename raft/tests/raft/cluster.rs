@@ -14,7 +14,7 @@ use quarry_raft::{
 };
 use sha2::{Digest, Sha256};
 use tempfile::TempDir;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpSocket};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tonic::transport::server::TcpIncoming;
@@ -121,6 +121,9 @@ pub(crate) struct Cluster {
     pub(crate) addrs: BTreeMap<RaftNodeId, SocketAddr>,
     pub(crate) nodes: BTreeMap<RaftNodeId, Node>,
     configure: fn(HostConfig) -> HostConfig,
+    /// Bound, but not listening. They keep the ports of stopped nodes from other tests, whose nodes have the same IDs.
+    /// A leader would take such a stranger for a follower that has lost its log.
+    ports: Vec<TcpSocket>,
 }
 
 pub(crate) fn test_config(node: RaftNodeId, dir: impl Into<std::path::PathBuf>) -> HostConfig {
@@ -146,7 +149,7 @@ impl Cluster {
     /// Starts `count` nodes that form no group yet.
     pub(crate) async fn start(count: u64, configure: fn(HostConfig) -> HostConfig) -> Self {
         let dir = tempfile::tempdir().expect("a temporary folder");
-        let mut cluster = Self { dir, addrs: BTreeMap::new(), nodes: BTreeMap::new(), configure };
+        let mut cluster = Self { dir, addrs: BTreeMap::new(), nodes: BTreeMap::new(), configure, ports: Vec::new() };
         for id in (1..=count).map(RaftNodeId) {
             cluster.add(id).await;
         }
@@ -162,9 +165,14 @@ impl Cluster {
     }
 
     pub(crate) async fn add(&mut self, id: RaftNodeId) {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-        self.addrs.insert(id, listener.local_addr().expect("bound"));
-        self.run(id, listener).await;
+        let port = TcpSocket::new_v4().expect("a socket");
+        port.set_reuseaddr(true).expect("a listener may share the port");
+        port.bind(([127, 0, 0, 1], 0).into()).expect("a free port");
+        let addr = port.local_addr().expect("bound");
+        self.ports.push(port);
+        self.addrs.insert(id, addr);
+
+        self.run(id, TcpListener::bind(addr).await.expect("the reserved port")).await;
     }
 
     pub(crate) fn members(&self) -> BTreeMap<RaftNodeId, String> {
@@ -266,4 +274,18 @@ impl Cluster {
         assert_eq!(hashes.len(), 1, "the replicas differ");
         self.group(leader).with(|ledger, _| ledger.numbers())
     }
+}
+
+#[tokio::test]
+async fn a_stopped_node_refuses_connections_and_keeps_its_port() {
+    let node = RaftNodeId(1);
+    let mut cluster = Cluster::start(1, |config| config).await;
+    cluster.stop(node).await;
+
+    let addr = cluster.addrs[&node];
+    // The child process of another test shares the listener until it executes its program.
+    let refuses =
+        || std::net::TcpStream::connect(addr).is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused);
+    until("the listener closes", refuses).await;
+    assert_eq!(TcpSocket::new_v4().unwrap().bind(addr).unwrap_err().kind(), io::ErrorKind::AddrInUse);
 }

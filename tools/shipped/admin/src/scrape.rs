@@ -303,9 +303,10 @@ h_seconds_count 4
 
     #[tokio::test]
     async fn a_connection_error_names_the_address() {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let address = listener.local_addr().unwrap().to_string();
-        drop(listener);
+        // A socket that does not listen keeps its port from other tests, and refuses connections.
+        let closed = tokio::net::TcpSocket::new_v4().unwrap();
+        closed.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let address = closed.local_addr().unwrap().to_string();
         let message = get(&address, "/livez", Duration::from_secs(5)).await.unwrap_err().to_string();
         assert!(message.contains(&address) && message.contains("/livez"), "{message}");
     }
