@@ -91,16 +91,18 @@ async fn retry_after_a_lost_reply_gets_the_same_outcome() {
     let blocks = create_namespace(&cluster.client().await, 2, None).await;
     let mut raw = RawWriter::connect(&relays.cluster_file()).await;
     let meta = raw.metas()[0].clone();
+    // `seen` makes the shard wait for the new namespace, which it could otherwise refuse as unknown.
+    let (request_id, seen) = raw.request_and_seen().await;
     let request = v1::GrantRequest {
         shard: SHARD,
-        request: Some(raw.request().await),
+        request: Some(request_id),
         writer: calls::id_bytes(raw.id.0),
         namespace: blocks.info().id.0,
         slot_size: 4096,
         slots: 4,
         ttl_ms: 20_000,
         avoid: Vec::new(),
-        seen: None,
+        seen,
         ..Default::default()
     };
     let (lost, first) = lose(&relays, "Grant", 2);

@@ -149,7 +149,7 @@ impl RawWriter {
     }
 
     /// Returns a new request id and the directory feed position that the shard must have reached.
-    async fn request_and_seen(&self) -> (v1::RequestId, Option<v1::Ordinal>) {
+    pub async fn request_and_seen(&self) -> (v1::RequestId, Option<v1::Ordinal>) {
         let (seen, applied_ms) = self.messages().position(&self.describe().await);
         (v1::RequestId { applied_ms, random: seed::random() }, seen)
     }
