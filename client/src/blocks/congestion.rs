@@ -1,21 +1,27 @@
 //! Lets stores succeed on links that carry less than a window per budget (decision 0086).
 //!
 //! Full slices would all time out there, after they have used the links. Once writes have timed out, store jobs therefore
-//! take turns, and write slices that fit their budget. A job keeps its turn, because parts are useless without their head.
+//! take turns, and keep only the bytes in flight that fit their budget, the *limit*. A job keeps its turn, because parts
+//! are useless without their head.
+//!
+//! The limit is cut into small slices that overlap, each on a slab of its own. With one slice at a time, engines would
+//! gather at the busiest node while the links of the others are idle.
 
 use super::{
     BlockError,
     guard::SLICE_KIB,
     window::{FAST_DIVISOR, QUEUE_BUDGETS},
 };
+use crate::write::PATHS_MAX;
+use futures::{StreamExt as _, stream::FuturesUnordered};
 use parking_lot::Mutex;
-use std::time::Duration;
+use std::{collections::VecDeque, time::Duration};
 use tokio::{
     sync::{Mutex as AsyncMutex, MutexGuard},
     time::{Instant, timeout},
 };
 
-/// The first slice after a timeout. It doubles while slices are quick.
+/// The smallest slice, and the first limit after a timeout. The limit doubles while slices are quick.
 const SLICE_KIB_MIN: usize = 256;
 /// A slice should take this share of its budget.
 const TARGET_PERCENT: u32 = 40;
@@ -30,8 +36,21 @@ pub(super) struct Congestion {
 
 #[derive(Clone, Copy)]
 struct Limit {
-    slice_kib: usize,
+    kib: usize,
     slow_at: Instant,
+    /// When a slice last succeeded under this limit.
+    stored_at: Option<Instant>,
+}
+
+/// Consecutive values of a job that are written together.
+pub(super) struct Cut<V> {
+    /// The position of the first value in the job.
+    pub(super) first: usize,
+    pub(super) values: Vec<V>,
+    /// The size of a slice, if the links are congested. Otherwise `values` has all that the job has left.
+    pub(super) slice_bytes: Option<usize>,
+    /// What the job already has in flight.
+    pub(super) ahead_kib: usize,
 }
 
 impl Congestion {
@@ -39,64 +58,132 @@ impl Congestion {
         Self { budget, limit: Mutex::default(), turn: AsyncMutex::default() }
     }
 
-    /// The size of the next slice, if the links are congested.
-    pub(super) fn slice_kib(&self) -> Option<usize> {
+    /// What a job may have in flight, if the links are congested.
+    pub(super) fn limit_kib(&self) -> Option<usize> {
         let mut limit = self.limit.lock();
-        limit.take_if(|it| it.slice_kib >= SLICE_KIB || it.slow_at.elapsed() > CALM_BUDGETS * self.budget);
-        limit.map(|it| it.slice_kib)
+        limit.take_if(|it| it.kib >= SLICE_KIB || it.slow_at.elapsed() > CALM_BUDGETS * self.budget);
+        limit.map(|it| it.kib)
     }
 
     /// Waits for a job's turn. Returns `None` if jobs need not take turns.
     pub(super) async fn turn(&self) -> Result<Option<MutexGuard<'_, ()>>, BlockError> {
-        if self.slice_kib().is_none() {
+        if self.limit_kib().is_none() {
             return Ok(None);
         }
         let turn = timeout(QUEUE_BUDGETS * self.budget, self.turn.lock()).await;
         let turn = turn.map_err(|_| BlockError::Queued { what: "transfers" })?;
-        Ok(self.slice_kib().map(|_| turn))
+        Ok(self.limit_kib().map(|_| turn))
+    }
+
+    /// Runs `step` for cuts of `values` within the limit, and passes each result to `on_result` when it is ready. Starts
+    /// no further cut once that has returned false.
+    pub(super) async fn run_cuts<V, F: Future>(
+        &self,
+        values: Vec<V>,
+        bytes_of: impl Fn(&V) -> usize,
+        step: impl Fn(Cut<V>) -> F,
+        mut on_result: impl FnMut(F::Output) -> bool,
+    ) {
+        let total = values.len();
+        let mut rest = VecDeque::from(values);
+        let mut running = FuturesUnordered::new();
+        let mut in_flight = 0;
+        let mut goes_on = true;
+        loop {
+            // The limit is read for each cut, because the time of every slice changes it.
+            while goes_on && !rest.is_empty() {
+                let limit_kib = self.limit_kib();
+                let slice_bytes = limit_kib.map(slice_bytes_within);
+                let (count, bytes) = leading_within(rest.iter().map(&bytes_of), slice_bytes.unwrap_or(usize::MAX));
+                // A value that exceeds the limit goes alone.
+                if in_flight > 0 && limit_kib.is_some_and(|kib| in_flight + bytes > kib << 10) {
+                    break;
+                }
+
+                let first = total - rest.len();
+                let values = rest.drain(..count).collect();
+                let cut = Cut { first, values, slice_bytes, ahead_kib: in_flight >> 10 };
+                let step = &step;
+                running.push(async move { (bytes, step(cut).await) });
+                in_flight += bytes;
+            }
+
+            let Some((bytes, result)) = running.next().await else { return };
+            in_flight -= bytes;
+            goes_on &= on_result(result);
+        }
+    }
+
+    /// Whether the links are congested, and a slice has succeeded since `start`.
+    pub(super) fn has_stored_since(&self, start: Instant) -> bool {
+        self.limit.lock().and_then(|it| it.stored_at).is_some_and(|at| at >= start)
     }
 
     /// Records a slice whose writes have failed. Only a late failure can be congestion.
     pub(super) fn record_failure(&self, took: Duration) {
         if took >= self.budget * 3 / 4 {
-            *self.limit.lock() = Some(Limit { slice_kib: SLICE_KIB_MIN, slow_at: Instant::now() });
+            let mut limit = self.limit.lock();
+            let stored_at = limit.and_then(|it| it.stored_at);
+            *limit = Some(Limit { kib: SLICE_KIB_MIN, slow_at: Instant::now(), stored_at });
         }
     }
 
-    pub(super) fn record_success(&self, kib: usize, took: Duration) {
+    /// Records a slice that has succeeded. `queued_kib` is what the job had in flight when it began, including itself.
+    pub(super) fn record_success(&self, queued_kib: usize, took: Duration) {
         let mut limit = self.limit.lock();
         let Some(limit) = &mut *limit else { return };
         let target = self.budget * TARGET_PERCENT / 100;
-        let fitting = usize::try_from(kib as u128 * target.as_nanos() / took.as_nanos().max(1)).unwrap_or(usize::MAX);
-        // A quick slice never lowers the size: its time may be all latency.
-        let least = if took > target { SLICE_KIB_MIN } else { limit.slice_kib };
-        limit.slice_kib = fitting.clamp(least, 2 * limit.slice_kib).min(SLICE_KIB);
+        let fitting = queued_kib as u128 * target.as_nanos() / took.as_nanos().max(1);
+        let fitting = usize::try_from(fitting).unwrap_or(usize::MAX);
+        // A quick slice never lowers the limit: its time may be all latency.
+        let least = if took > target { SLICE_KIB_MIN } else { limit.kib };
+        limit.kib = fitting.clamp(least, 2 * limit.kib).min(SLICE_KIB);
+        limit.stored_at = Some(Instant::now());
         if took >= self.budget / FAST_DIVISOR {
             limit.slow_at = Instant::now();
         }
     }
 }
 
+/// The size of slices that gives one to each path.
+fn slice_bytes_within(limit_kib: usize) -> usize {
+    (limit_kib / PATHS_MAX as usize).max(SLICE_KIB_MIN) << 10
+}
+
+/// The number and the sum of the leading `lengths` that have at most `bytes_max` together, but of at least one.
+fn leading_within(lengths: impl Iterator<Item = usize>, bytes_max: usize) -> (usize, usize) {
+    let (mut count, mut bytes) = (0, 0);
+    for length in lengths {
+        if count > 0 && bytes + length > bytes_max {
+            break;
+        }
+        count += 1;
+        bytes += length;
+    }
+    (count, bytes)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use tokio::time::sleep;
 
     const BUDGET: Duration = Duration::from_secs(1);
 
-    /// The size after ten slices on a link of `kib_per_ms`.
+    /// The limit after ten slices on a link of `kib_per_ms`.
     fn settle(congestion: &Congestion, kib_per_ms: usize) -> Option<usize> {
         for _ in 0..10 {
-            let kib = congestion.slice_kib()?;
+            let kib = congestion.limit_kib()?;
             congestion.record_success(kib, Duration::from_millis((kib / kib_per_ms) as u64));
         }
-        congestion.slice_kib()
+        congestion.limit_kib()
     }
 
     #[tokio::test(start_paused = true)]
-    async fn slices_follow_the_link_after_a_timeout_until_it_is_fast_again() {
+    async fn the_limit_follows_the_link_after_a_timeout_until_it_is_fast_again() {
         let congestion = Congestion::new(BUDGET);
         congestion.record_failure(BUDGET / 10);
-        assert_eq!(congestion.slice_kib(), None);
+        assert_eq!(congestion.limit_kib(), None);
         congestion.record_failure(BUDGET);
         assert_eq!([8, 2, 128].map(|rate| settle(&congestion, rate)), [Some(3200), Some(800), None]);
     }
@@ -107,7 +194,62 @@ mod tests {
         congestion.record_failure(BUDGET);
         let _first = congestion.turn().await.unwrap().unwrap();
         assert!(matches!(congestion.turn().await, Err(BlockError::Queued { .. })));
-        tokio::time::sleep(BUDGET).await;
+        sleep(BUDGET).await;
         assert!(congestion.turn().await.unwrap().is_none());
+    }
+
+    fn limited_to(kib: usize) -> Congestion {
+        let congestion = Congestion::new(BUDGET);
+        *congestion.limit.lock() = Some(Limit { kib, slow_at: Instant::now(), stored_at: None });
+        congestion
+    }
+
+    /// Runs a job with values of `kib`. Its first cut takes 250 ms, and the others 100 ms and succeed if they `pass`.
+    /// Returns the first position, the number of values and the KiB ahead of each cut, in the order in which they ended.
+    async fn cuts(congestion: &Congestion, kib: &[usize], pass: bool) -> Vec<(usize, usize, usize)> {
+        let step = async |cut: Cut<usize>| {
+            assert_eq!(cut.values, kib[cut.first..][..cut.values.len()]);
+            sleep(Duration::from_millis(if cut.first == 0 { 250 } else { 100 })).await;
+            (cut.first, cut.values.len(), cut.ahead_kib)
+        };
+        let mut ended = Vec::new();
+        let record = |cut: (usize, usize, usize)| {
+            ended.push(cut);
+            pass || cut.0 == 0
+        };
+        congestion.run_cuts(kib.to_vec(), |kib| kib << 10, step, record).await;
+        ended
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slices_overlap_within_the_limit_and_a_slow_one_holds_up_no_other() {
+        let ended = cuts(&limited_to(512), &[256, 100, 156, 256, 256], true).await;
+        assert_eq!(ended, [(1, 2, 256), (3, 1, 256), (0, 1, 0), (4, 1, 256)]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_value_above_the_limit_goes_alone_and_a_job_on_free_links_is_not_cut() {
+        assert_eq!(cuts(&limited_to(512), &[256, 2_048, 256], true).await, [(0, 1, 0), (1, 1, 0), (2, 1, 0)]);
+        assert_eq!(cuts(&Congestion::new(BUDGET), &[2_048; 100], true).await, [(0, 100, 0)]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn after_a_failure_the_running_slices_end_and_no_further_one_starts() {
+        assert_eq!(cuts(&limited_to(512), &[256; 4], false).await, [(1, 1, 256), (0, 1, 0)]);
+    }
+
+    #[test]
+    fn a_large_limit_is_cut_into_eight_slices() {
+        assert_eq!([256, 2_048, 16_384].map(|kib| slice_bytes_within(kib) >> 10), [256, 256, 2_048]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_late_slice_knows_whether_another_was_stored_beside_it() {
+        let (congestion, began) = (limited_to(512), Instant::now());
+        assert!(!congestion.has_stored_since(began));
+        congestion.record_success(256, BUDGET / 2);
+        sleep(BUDGET).await;
+        congestion.record_failure(BUDGET);
+        assert!(congestion.has_stored_since(began) && !congestion.has_stored_since(Instant::now()));
     }
 }

@@ -24,11 +24,11 @@ pub const WHOLE_BYTES: usize = 4 << 20;
 /// itself is a common size, and the worst: with their headers, only 15 such values fit.
 const EXTENT_DIVISOR: u64 = 16;
 
-/// The size below which buffers are joined, given the smallest region and the slice that congested links allow.
-pub(super) fn whole_bytes_limit(region_bytes: u64, slice_kib: Option<usize>) -> usize {
+/// The size below which buffers are joined, given the smallest region and the limit of congested links.
+pub(super) fn whole_bytes_limit(region_bytes: u64, limit_kib: Option<usize>) -> usize {
     let by_extent = usize::try_from(extent_bytes(region_bytes) / EXTENT_DIVISOR).expect("an extent fits in memory");
     // A value must arrive within one budget, whereas parts can take several.
-    let by_link = slice_kib.map_or(WHOLE_BYTES, |kib| kib << 10);
+    let by_link = limit_kib.map_or(WHOLE_BYTES, |kib| kib << 10);
     WHOLE_BYTES.min(by_extent).min(by_link)
 }
 

@@ -25,7 +25,7 @@
 //! ```
 
 // `key` names blocks, and `layout` maps them to values. `index` (with `unpack` and `older`) finds those at the `leaders`.
-// `lookup` (with `search`), `load`, `store` (with `inspect`) and
+// `lookup` (with `search`), `load`, `store` (with `inspect` and `write`) and
 // `clear` run the jobs, in `pieces`, and `guard` (with `window`, `congestion`, `stall` and `breaker`) limits their time.
 // `locks` holds each `hit`, `late_pins` pins the leased ones, and `keeper` renews the pins. `uses` tells eviction the order
 // of a prompt.
@@ -59,6 +59,7 @@ mod store;
 mod unpack;
 mod uses;
 mod window;
+mod write;
 
 pub use client::{BlockClient, Load};
 pub use error::BlockError;

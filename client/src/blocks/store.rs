@@ -5,32 +5,21 @@
 
 use super::{
     BlockError, BlockKey, Group, Outcome,
-    guard::{Guard, Route, Transferred, slices},
+    guard::{Guard, Route},
     index::Index,
     inspect::{Need, inspect},
     layout::{Values, whole_bytes_limit},
     pieces::PIECE_BLOCKS,
     uses::{Known, Uses},
+    write::{Written, write},
 };
-use crate::{Key, Namespace, PutError, PutMode, write::Put};
+use crate::{Key, Namespace, PutMode, write::Put};
 use bytes::Bytes;
 use quarry_wire::manifest::Manifest;
-use std::{collections::VecDeque, sync::Arc};
-use tokio::time::Instant;
+use std::sync::Arc;
 
 /// A job of up to this size starts before it knows that its blocks are missing. That wastes its slots if they exist.
 const EAGER_BYTES_MAX: usize = 8 << 20;
-
-/// The result of writing one value.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Written {
-    Yes,
-    No,
-    /// Another engine has stored the block meanwhile.
-    Preceded,
-    /// The put was indeterminate.
-    Maybe,
-}
 
 /// A block that may need to be written.
 struct Block {
@@ -93,7 +82,7 @@ impl Job<'_> {
     fn lay_out(&mut self, blocks: Vec<(BlockKey, Vec<Bytes>)>) -> Vec<Block> {
         let namespace = &self.index.namespace;
         let region_bytes = namespace.shared().session.control.view().read().region_bytes_min();
-        let limit = whole_bytes_limit(region_bytes.unwrap_or(0), self.guard.congestion.slice_kib());
+        let limit = whole_bytes_limit(region_bytes.unwrap_or(0), self.guard.congestion.limit_kib());
         let mut valid = Vec::with_capacity(blocks.len());
         for (position, (key, buffers)) in blocks.into_iter().enumerate() {
             let values = Values::new(key, namespace.next_version(), buffers, self.group, limit);
@@ -205,93 +194,4 @@ async fn delete_parts(guard: &Guard, namespace: &Namespace, unused: Vec<Manifest
             return;
         }
     }
-}
-
-/// Writes `values`. Stops at the first failed slice, so that a job does not lose a budget for each.
-async fn write(guard: &Guard, namespace: &Namespace, values: Vec<Put>, outcome: &mut Outcome) -> Vec<Written> {
-    let count = values.len();
-    let mut written = Vec::new();
-    let mut rest = VecDeque::from(values);
-    while !rest.is_empty() {
-        // On congested links, the time of each slice decides the size of the next.
-        let length = guard.congestion.slice_kib().map_or(rest.len(), |kib| leading_within(&rest, kib << 10));
-        if !write_slices(guard, namespace, rest.drain(..length).collect(), &mut written, outcome).await {
-            break;
-        }
-    }
-    written.resize(count, Written::No);
-    written
-}
-
-/// The number of leading values that have at most `bytes` together, but at least one.
-fn leading_within(values: &VecDeque<Put>, bytes: usize) -> usize {
-    let mut total = 0;
-    let fitting = values.iter().take_while(|put| {
-        total += put.payload.len();
-        total <= bytes
-    });
-    fitting.count().max(1)
-}
-
-/// Appends the results of `values` to `written`. Returns whether all slices have succeeded.
-async fn write_slices(
-    guard: &Guard,
-    namespace: &Namespace,
-    values: Vec<Put>,
-    written: &mut Vec<Written>,
-    outcome: &mut Outcome,
-) -> bool {
-    let put = |slice| write_slice(guard, namespace, slice);
-    let slices = slices(values, |put| put.payload.len());
-    let mut lengths = Vec::from_iter(slices.iter().map(|slice| slice.parts.len())).into_iter();
-    let mut has_succeeded = true;
-    let record = |result: Result<(Vec<Written>, Option<BlockError>), BlockError>| {
-        let length = lengths.next().expect("each slice has one result");
-        let (results, failure) = result.unwrap_or_else(|error| (vec![Written::No; length], Some(error)));
-        written.extend(results);
-        if let Some(failure) = failure {
-            outcome.fail(failure);
-            has_succeeded = false;
-        }
-        has_succeeded
-    };
-    guard.run_slices(Route::Store, slices, put, record).await;
-    has_succeeded
-}
-
-/// Returns one result per value, and the first error.
-async fn write_slice(
-    guard: &Guard,
-    namespace: &Namespace,
-    values: Vec<Put>,
-) -> Transferred<(Vec<Written>, Option<BlockError>)> {
-    let began = Instant::now();
-    let failed_before = guard.failed_transfers();
-    let kib = values.iter().map(|put| put.payload.len()).sum::<usize>() >> 10;
-    let results = namespace.put_versions(values).await;
-    let partly = results.iter().any(Result::is_ok);
-
-    let mut written = Vec::with_capacity(results.len());
-    let mut failure = None;
-    for result in results {
-        written.push(match result {
-            Ok(_) => Written::Yes,
-            Err(
-                PutError::Exists { .. } | PutError::StaleVersion { .. } | PutError::CompareFailed { current: Some(_) },
-            ) => Written::Preceded,
-            Err(error) => {
-                let state = if matches!(error, PutError::Indeterminate { .. }) { Written::Maybe } else { Written::No };
-                let reported = guard.report_put(began, partly, error);
-                failure.get_or_insert(reported);
-                state
-            }
-        });
-    }
-
-    if failure.is_none() {
-        guard.congestion.record_success(kib, began.elapsed());
-    } else if guard.failed_transfers() > failed_before {
-        guard.congestion.record_failure(began.elapsed());
-    }
-    Transferred { is_complete: failure.is_none(), result: (written, failure) }
 }

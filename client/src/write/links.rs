@@ -8,6 +8,7 @@ use crate::{endpoints::rails::Rails, session::Session, write::deal::PATHS_MAX};
 use parking_lot::Mutex;
 use std::{
     collections::BTreeSet,
+    num::NonZeroU64,
     sync::atomic::{AtomicU32, AtomicU64, Ordering},
     time::Duration,
 };
@@ -24,6 +25,8 @@ pub(crate) struct Links {
     paths: AtomicU32,
     /// What a link moves in the time of a commit.
     commit_bytes: AtomicU64,
+    /// Zero unless the shares are [capped](Self::cap_shares).
+    share_cap: AtomicU64,
     best: Mutex<Option<Sample>>,
 }
 
@@ -49,7 +52,15 @@ impl Links {
     }
 
     pub(crate) fn share_bytes_min(&self) -> u64 {
-        self.commit_bytes.load(Ordering::Relaxed).clamp(SHARE_BYTES_MIN, SHARE_BYTES_MIN_MAX)
+        let measured = self.commit_bytes.load(Ordering::Relaxed).clamp(SHARE_BYTES_MIN, SHARE_BYTES_MIN_MAX);
+        let cap = NonZeroU64::new(self.share_cap.load(Ordering::Relaxed));
+        cap.map_or(measured, |cap| measured.min(cap.get()))
+    }
+
+    /// Lowers the smallest share to `bytes`, until this is called with `None`. A writer that must keep less than a share
+    /// per link in flight would otherwise use only one link.
+    pub(crate) fn cap_shares(&self, bytes: Option<usize>) {
+        self.share_cap.store(bytes.unwrap_or(0) as u64, Ordering::Relaxed);
     }
 
     /// Records how long the write and the commit of one share took. Only the best times count, because the others
@@ -93,5 +104,15 @@ mod tests {
         assert!((8_000_000..8_500_000).contains(&links.share_bytes_min()), "queues do not count");
         (0..1_000).for_each(|_| links.record(1 << 20, ms(40), ms(2)));
         assert_eq!(links.share_bytes_min(), SHARE_BYTES_MIN, "the network has become slower");
+    }
+
+    #[test]
+    fn a_cap_only_lowers_the_share_and_only_until_it_is_lifted() {
+        let links = Links::default();
+        let share_kib = |cap| {
+            links.cap_shares(cap);
+            links.share_bytes_min() >> 10
+        };
+        assert_eq!([Some(256 << 10), Some(2 << 20), None].map(share_kib), [256, 1_024, 1_024]);
     }
 }

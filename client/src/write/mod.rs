@@ -27,4 +27,5 @@ mod throttle;
 mod versions;
 mod writer;
 
+pub(crate) use deal::PATHS_MAX;
 pub(crate) use writer::{Put, Writer};

@@ -82,6 +82,11 @@ impl Writer {
         self.versions.next()
     }
 
+    /// See [`Links::cap_shares`](super::links::Links::cap_shares).
+    pub(crate) fn cap_shares(&self, bytes: Option<usize>) {
+        self.pools.links.cap_shares(bytes);
+    }
+
     pub(crate) fn clear_slab_pools(&self) {
         self.pools.clear();
     }
