@@ -436,6 +436,7 @@ impl PutPipeline<'_> {
                     return Next::Retry(value, after);
                 }
                 PutStep::Retry { action: RetryAction::Resolve, .. } => {
+                    let left = self.deadline.saturating_duration_since(Instant::now());
                     let current = resolve::current_version(
                         &self.session.control,
                         pool.namespace,
@@ -446,7 +447,11 @@ impl PutPipeline<'_> {
                     attempt = match current.await {
                         Ok(current) => AttemptResult::Resolved(current),
                         Err(error) => {
-                            let why = format!("the commit returned no outcome, and resolving the key failed: {error}");
+                            // After a late write the time is so short that even healthy meta nodes seem silent.
+                            let why = format!(
+                                "the commit returned no outcome, and resolving the key failed in the remaining {} ms: {error}",
+                                left.as_millis()
+                            );
                             let error = PutError::Indeterminate { version: value.version, why };
                             return Next::Done(value.index, Err(error));
                         }
