@@ -27,6 +27,8 @@ const SLICE_KIB_MIN: usize = 256;
 const TARGET_PERCENT: u32 = 40;
 /// The congestion is over when no slice has been slow for this many budgets.
 const CALM_BUDGETS: u32 = 10;
+/// A success counts for this many budgets, which covers the timeout of the next slice but not that of a second one.
+const ADVANCING_BUDGETS: u32 = 2;
 
 pub(super) struct Congestion {
     budget: Duration,
@@ -114,12 +116,14 @@ impl Congestion {
         }
     }
 
-    /// Whether the links are congested, and a slice has succeeded since `start`.
-    pub(super) fn has_stored_since(&self, start: Instant) -> bool {
-        self.limit.lock().and_then(|it| it.stored_at).is_some_and(|at| at >= start)
+    /// Whether the links are congested, and a slice has lately succeeded. A failed slice then shows no outage: its write
+    /// may have ended so late that its commit had no time.
+    pub(super) fn is_advancing(&self) -> bool {
+        let stored_at = self.limit.lock().and_then(|it| it.stored_at);
+        stored_at.is_some_and(|at| at.elapsed() < ADVANCING_BUDGETS * self.budget)
     }
 
-    /// Records a slice whose writes have failed. Only a late failure can be congestion.
+    /// Records a failed slice. Only a late failure can be congestion.
     pub(super) fn record_failure(&self, took: Duration) {
         if took >= self.budget * 3 / 4 {
             let mut limit = self.limit.lock();
@@ -244,12 +248,14 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_late_slice_knows_whether_another_was_stored_beside_it() {
-        let (congestion, began) = (limited_to(512), Instant::now());
-        assert!(!congestion.has_stored_since(began));
+    async fn one_timeout_after_a_stored_slice_is_congestion_and_two_are_an_outage() {
+        let congestion = limited_to(512);
+        assert!(!congestion.is_advancing());
         congestion.record_success(256, BUDGET / 2);
-        sleep(BUDGET).await;
-        congestion.record_failure(BUDGET);
-        assert!(congestion.has_stored_since(began) && !congestion.has_stored_since(Instant::now()));
+        for is_advancing in [true, false] {
+            sleep(BUDGET).await;
+            congestion.record_failure(BUDGET);
+            assert_eq!(congestion.is_advancing(), is_advancing);
+        }
     }
 }

@@ -207,11 +207,11 @@ impl Guard {
         }
     }
 
-    /// Reports a failed put that started at `began`. It is no outage if its batch was `partly` stored, or if a path has
-    /// failed since: later puts avoid that node.
-    pub(super) fn report_put(&self, began: Instant, partly: bool, error: PutError) -> BlockError {
+    /// Reports a failed put that started at `began`. It is no outage if other values were stored, or if a path has failed
+    /// since: later puts avoid that node.
+    pub(super) fn report_put(&self, began: Instant, others_stored: bool, error: PutError) -> BlockError {
         let failure = self.explain(put_failure(&self.client, began, error));
-        if !partly && !self.client.has_path_failed_since(began) {
+        if !others_stored && !self.client.has_path_failed_since(began) {
             let client = self.client.clone();
             let namespace = self.namespace.clone();
             self.stores.report(&failure, move || probe_store(client.clone(), namespace.clone()));

@@ -73,8 +73,8 @@ async fn write_slice(guard: &Guard, namespace: &Namespace, values: Vec<Put>, ahe
     let failed_before = guard.failed_transfers();
     let kib = values.iter().map(|put| put.payload.len()).sum::<usize>() >> 10;
     let results = namespace.put_versions(values).await;
-    // A small slice fails as a whole, so the slices beside it must show that the cluster works.
-    let partly = results.iter().any(Result::is_ok) || guard.congestion.has_stored_since(began);
+    let is_advancing = guard.congestion.is_advancing();
+    let others_stored = is_advancing || results.iter().any(Result::is_ok);
 
     let mut written = Vec::with_capacity(results.len());
     let mut failure = None;
@@ -86,7 +86,7 @@ async fn write_slice(guard: &Guard, namespace: &Namespace, values: Vec<Put>, ahe
             ) => Written::Preceded,
             Err(error) => {
                 let state = if matches!(error, PutError::Indeterminate { .. }) { Written::Maybe } else { Written::No };
-                let reported = guard.report_put(began, partly, error);
+                let reported = guard.report_put(began, others_stored, error);
                 failure.get_or_insert(reported);
                 state
             }
@@ -95,7 +95,7 @@ async fn write_slice(guard: &Guard, namespace: &Namespace, values: Vec<Put>, ahe
 
     if failure.is_none() {
         guard.congestion.record_success(ahead_kib + kib, began.elapsed());
-    } else if guard.failed_transfers() > failed_before {
+    } else if is_advancing || guard.failed_transfers() > failed_before {
         guard.congestion.record_failure(began.elapsed());
     }
     Transferred { is_complete: failure.is_none(), result: Results { written, failure } }
