@@ -21,7 +21,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-/// The smallest slice, and the first limit after a timeout. The limit doubles while slices are quick.
+/// The smallest slice, and the first limit after a timeout.
 const SLICE_KIB_MIN: usize = 256;
 /// A slice should take this share of its budget.
 const TARGET_PERCENT: u32 = 40;
@@ -95,7 +95,7 @@ impl Congestion {
             // The limit is read for each cut, because the time of every slice changes it.
             while goes_on && !rest.is_empty() {
                 let limit_kib = self.limit_kib();
-                let slice_bytes = limit_kib.map(slice_bytes_within);
+                let slice_bytes = limit_kib.map(|kib| slice_kib_within(kib) << 10);
                 let (count, bytes) = leading_within(rest.iter().map(&bytes_of), slice_bytes.unwrap_or(usize::MAX));
                 // A value that exceeds the limit goes alone.
                 if in_flight > 0 && limit_kib.is_some_and(|kib| in_flight + bytes > kib << 10) {
@@ -141,7 +141,9 @@ impl Congestion {
         let fitting = usize::try_from(fitting).unwrap_or(usize::MAX);
         // A quick slice never lowers the limit: its time may be all latency.
         let least = if took > target { SLICE_KIB_MIN } else { limit.kib };
-        limit.kib = fitting.clamp(least, 2 * limit.kib).min(SLICE_KIB);
+        // One slice may only have met an idle link. If all are quick, the limit about doubles each round trip.
+        let most = limit.kib + slice_kib_within(limit.kib);
+        limit.kib = fitting.clamp(least, most).min(SLICE_KIB);
         limit.stored_at = Some(Instant::now());
         if took >= self.budget / FAST_DIVISOR {
             limit.slow_at = Instant::now();
@@ -150,8 +152,8 @@ impl Congestion {
 }
 
 /// The size of slices that gives one to each path.
-fn slice_bytes_within(limit_kib: usize) -> usize {
-    (limit_kib / PATHS_MAX as usize).max(SLICE_KIB_MIN) << 10
+fn slice_kib_within(limit_kib: usize) -> usize {
+    (limit_kib / PATHS_MAX as usize).max(SLICE_KIB_MIN)
 }
 
 /// The number and the sum of the leading `lengths` that have at most `bytes_max` together, but of at least one.
@@ -174,11 +176,11 @@ mod tests {
 
     const BUDGET: Duration = Duration::from_secs(1);
 
-    /// The limit after ten slices on a link of `kib_per_ms`.
+    /// The limit after 40 slices on a link of `kib_per_ms`.
     fn settle(congestion: &Congestion, kib_per_ms: usize) -> Option<usize> {
-        for _ in 0..10 {
+        for _ in 0..40 {
             let kib = congestion.limit_kib()?;
-            congestion.record_success(kib, Duration::from_millis((kib / kib_per_ms) as u64));
+            congestion.record_success(kib, Duration::from_nanos((kib * 1_000_000 / kib_per_ms) as u64));
         }
         congestion.limit_kib()
     }
@@ -242,9 +244,18 @@ mod tests {
         assert_eq!(cuts(&limited_to(512), &[256; 4], false).await, [(1, 1, 256), (0, 1, 0)]);
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn one_quick_slice_adds_only_one_slice_to_the_limit() {
+        for (before, after) in [(1_024, 1_280), (8_192, 9_216)] {
+            let congestion = limited_to(before);
+            congestion.record_success(before, BUDGET / 100);
+            assert_eq!(congestion.limit_kib(), Some(after));
+        }
+    }
+
     #[test]
     fn a_large_limit_is_cut_into_eight_slices() {
-        assert_eq!([256, 2_048, 16_384].map(|kib| slice_bytes_within(kib) >> 10), [256, 256, 2_048]);
+        assert_eq!([256, 2_048, 16_384].map(slice_kib_within), [256, 256, 2_048]);
     }
 
     #[tokio::test(start_paused = true)]
