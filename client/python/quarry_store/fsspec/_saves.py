@@ -17,11 +17,12 @@ from datetime import UTC, datetime
 from typing import NamedTuple
 
 from .._core.calls import Steps
+from .._native import RunWatch
 from .._object_stat import ObjectStat
 from .._objects import handles
 from .._objects.options import PutOptions
 from ..errors import ConflictError, QuarryError
-from . import _checkpoints, _copies, _outage
+from . import _checkpoints, _copies, _outage, _rules
 from ._entry import Entry, Memory
 from ._names import METADATA, SAVED_SHARD, TORCH_SHARD, is_marker, parts_in, renamed, step_of
 
@@ -36,6 +37,8 @@ class _Load(NamedTuple):
 
 _loads: Memory[_Load] = Memory()
 """For each run, torchtitan's last load in this process."""
+_watches: Memory[list[RunWatch]] = Memory()
+"""For each draft that is to replace a marker, its run as it was before torch deleted that marker."""
 
 
 def note_resume(marker: Entry) -> None:
@@ -97,9 +100,15 @@ def put_draft(draft: Entry, content: bytes, options: PutOptions, may_replace: bo
     with draft.errors():
         yield from handles.put(draft.objects, draft.key, renamed(content, names) if names else content, **options)
 
+    # The old checkpoint may be uploaded while the new one stays in the cluster, or even expires.
+    if marker:
+        _watches.set(draft, (yield from _rules.watch([draft.sibling(METADATA)])))
+    else:
+        _watches.drop(draft)
+
 
 def commit(draft: Entry, marker: Entry, options: PutOptions) -> Steps[None]:
-    """Renames `draft` to `marker`, and deletes the shards that this leaves without use."""
+    """Renames `draft` to `marker`, deletes the shards that this leaves without use, and warns of a weakened run."""
     opened = yield from draft.open()
     content = yield from opened.read(range(opened.stat.size))
     referenced = parts_in(content)
@@ -115,6 +124,10 @@ def commit(draft: Entry, marker: Entry, options: PutOptions) -> Steps[None]:
     except (QuarryError, OSError) as error:
         message = f"{marker.parent.path} is complete, but shards of an earlier save remain in it: {error}"
         warnings.warn(message, RuntimeWarning, stacklevel=1)
+
+    if watches := _watches.get(draft):
+        _watches.drop(draft)
+        yield from _rules.warn_after_copy(watches)
 
 
 def _delete_unused_shards(folder: Entry, referenced: set[str], replaces: bool) -> Steps[None]:

@@ -3,6 +3,7 @@
 import os
 import pickle
 import uuid
+import warnings
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -112,6 +113,34 @@ def test_after_a_rollback_a_save_replaces_a_later_step_only_once_it_is_whole(
     objects.persist("run/step-2/.metadata", 120)
     folder = cluster.origin_folder / objects.name / "run/step-2"
     assert (loaded_seed(folder), len(os.listdir(folder)), len(fs.ls(second))) == (5, 3, 3)
+
+
+@pytest.mark.parametrize(
+    ("upload", "storage", "loss"),
+    [
+        ("manual", {}, "a checkpoint in its origin; persist one"),
+        ("manual", {"ttl": 3600}, "a checkpoint that outlasts its TTL"),
+        ("auto", {"upload": "never"}, "a checkpoint in its origin; persist one"),
+    ],
+)
+def test_a_save_warns_if_it_replaces_the_last_uploaded_checkpoint_by_a_weaker_one(
+    fs: AbstractFileSystem, client: Client, upload: str, storage: dict[str, object], loss: str
+) -> None:
+    objects = client.create_objects(uuid.uuid4().hex, upload=upload)
+    run = f"quarry://{objects.name}/run"
+    for step in (1, 2):
+        save_in_two_files(step, f"{run}/step-{step}")
+        objects.persist(f"run/step-{step}/.metadata", 120)
+
+    # The origin still has step 1.
+    storage = storage | {"replace_checkpoints": True}
+    with warnings.catch_warnings():
+        warnings.simplefilter("error", RuntimeWarning)
+        save_in_two_files(3, f"{run}/step-2", storage=storage)
+
+    with pytest.warns(RuntimeWarning, match=f"this leaves the run {run}/? without {loss}"):
+        save_in_two_files(4, f"{run}/step-1", storage=storage)
+    assert loaded_seed(f"{run}/step-1") == 4
 
 
 @pytest.mark.parametrize("protocol", [2, 4, 5])

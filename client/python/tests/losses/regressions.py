@@ -88,6 +88,12 @@ REGRESSIONS = {
             Copy("command", "b/run", "a/run", never=True, ttl=True),
         ],
     ),
+    # Seed 3373497904, at commit 8f717ee1.
+    "a_save_that_expires_replaces_the_only_uploaded_step": History(
+        Space("x", ttl=True, manual=True),
+        _PLAIN,
+        [Save("writer", "a/run/step-10", persist_every=2), Wait(), Save("url-replace", "a/run/step-10")],
+    ),
     # The oracle once blamed the gateway for the order of its caller's requests.
     "an_s3_tool_moves_a_run_into_its_own_subfolder": History(
         _PLAIN,
