@@ -20,8 +20,8 @@ from .._core.calls import Steps
 from .._native import RunWatch
 from .._object_stat import ObjectStat
 from .._objects import handles
-from .._objects.options import PutOptions
-from ..errors import ConflictError, QuarryError
+from .._objects.options import PutOptions, Terms
+from ..errors import ConflictError, InvalidArgumentError, QuarryError
 from . import _checkpoints, _copies, _outage, _rules
 from ._entry import Entry, Memory
 from ._names import METADATA, SAVED_SHARD, TORCH_SHARD, is_marker, parts_in, renamed, step_of
@@ -65,6 +65,16 @@ def begin(folder: Entry) -> Steps[None]:
         if match and int(match["rank"]) >= size and _checkpoints.is_local(stat):
             with suppress(ConflictError):
                 yield from folder.at_key(stat.key).delete(stat)
+
+
+def check_wait(shard: Entry, options: PutOptions) -> None:
+    """Refuses a `wait_for_origin` that the marker's put would refuse, by when torch has deleted the old marker."""
+    terms = Terms(**options)
+    native = shard.objects._native.with_options(terms)
+    uploads_at_once = native.uploads_at_once if terms.upload is None else terms.upload == "auto"
+    if terms.wait_for_origin is not None and not uploads_at_once:
+        need = 'upload="auto"' if shard.objects.origin else "a namespace with an origin"
+        raise InvalidArgumentError(f"wait_for_origin needs {need} to save {shard.parent.path}")
 
 
 def prepare_shard(shard: Entry, options: PutOptions, may_replace: bool) -> Steps[tuple[Entry, PutOptions]]:

@@ -124,6 +124,7 @@ class Draft:
         if not TORCH_SHARD.fullmatch(entry.name):
             return (yield from cls.begin(entry, options, "markers last"))
         # No shard waits for its upload. The marker is uploaded after the shards, so its wait covers them.
+        _saves.check_wait(entry, options)
         entry, options = yield from _saves.prepare_shard(entry, options | {"wait_for_origin": None}, may_replace)
         return cls(entry, (yield from _create(entry, options)), None)
 

@@ -14,7 +14,7 @@ use crate::{
 };
 use futures::FutureExt as _;
 use pyo3::{prelude::*, types::PyBytes};
-use quarry_client::{Deletion, ObjectKey};
+use quarry_client::{Deletion, ObjectKey, UploadMode};
 use std::{
     fs::File,
     os::fd::{BorrowedFd, RawFd},
@@ -59,6 +59,12 @@ impl Objects {
     #[getter]
     fn overwrite(&self) -> bool {
         self.handle.inherited().overwrites()
+    }
+
+    /// Whether a put without the option `upload` starts its upload at once.
+    #[getter]
+    fn uploads_at_once(&self) -> bool {
+        self.handle.inherited().policy().upload == UploadMode::Auto
     }
 
     fn with_options(&self, terms: Terms) -> PyResult<Self> {

@@ -143,6 +143,33 @@ def test_a_save_warns_if_it_replaces_the_last_uploaded_checkpoint_by_a_weaker_on
     assert loaded_seed(f"{run}/step-1") == 4
 
 
+@pytest.mark.parametrize(
+    ("settings", "storage", "cause"),
+    [
+        ({"upload": "manual"}, {}, 'wait_for_origin needs upload="auto"'),
+        ({}, {"upload": "never"}, 'wait_for_origin needs upload="auto"'),
+        ({"origin": None}, {}, "wait_for_origin needs a namespace with an origin"),
+        ({}, {"wait_for_origin": -1}, "InvalidArgumentError"),
+    ],
+)
+def test_a_save_that_cannot_wait_for_the_origin_is_refused_before_it_replaces_a_step(
+    fs: AbstractFileSystem, client: Client, settings: dict[str, Any], storage: dict[str, object], cause: str
+) -> None:
+    objects = client.create_objects(uuid.uuid4().hex, **settings)
+    url = f"quarry://{objects.name}/run/step-1"
+    save_in_two_files(1, url)
+    keys = list(objects.list())
+
+    waiting = {"replace_checkpoints": True, "wait_for_origin": True}
+    with pytest.raises(dcp.CheckpointException, match=cause):
+        dcp.save(state(2), storage_writer=FsspecWriter(url, **waiting | storage))
+    assert (list(objects.list()), loaded_seed(url)) == (keys, 1)
+
+    if objects.origin:
+        save_in_two_files(3, url, storage=waiting | {"upload": "auto"})
+        assert (objects.stat("run/step-1/.metadata").state, loaded_seed(url)) == ("uploaded", 3)
+
+
 @pytest.mark.parametrize("protocol", [2, 4, 5])
 def test_the_shards_of_a_pickle_are_found_and_renamed_without_running_it(protocol: int) -> None:
     names = ["__0_0.distcp", "__10_0.distcp", "größe.distcp"]
