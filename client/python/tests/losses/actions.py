@@ -147,7 +147,7 @@ class Copy(Action):
                 elif self.via.startswith("fsspec") and (root in now.files or self.via == "fsspec-list"):
                     # These sources are passed without a final slash, so they go into a target that is a folder.
                     copies[path].append(into)
-        return Intent(
+        intent = Intent(
             copies=copies,
             is_move=isinstance(self, Move),
             # A copy of one file names the key that it replaces, as a put does.
@@ -155,6 +155,10 @@ class Copy(Action):
             is_by_gateway=self.via == "gateway",
             has_ttl=self.ttl,
         )
+        # The file system warns of an outage only in its first call, and later ones do not ask the origin.
+        if self.outage and self.via.startswith("fsspec"):
+            intent.may_hide = {path for path in intent.targets if now[path].state is None}
+        return intent
 
     def _roots(self, paths: dict[str, object]) -> list[str]:
         if not self.source.endswith("*"):

@@ -336,8 +336,9 @@ class Oracle:
         """Rule 3."""
         moved = {self._world.home(it) for it in intent.copies if intent.is_move}
         sources = set(map(place_of, intent.copies))
+        mixed = self._runs_that_get_a_mixed_step(intent)
         for old in self.lasting(self._before):
-            if place_of(old.run) == "disk":
+            if place_of(old.run) == "disk" or self._world.home(old.run) in mixed:
                 continue
             # Another name of the same origin sees a new checkpoint only after its upload.
             home = self._world.home(old.run)
@@ -348,10 +349,30 @@ class Oracle:
                 continue
             if left and self._is_only_hidden(old):
                 continue
-            if not any(it.lasts for it in left):
+            if not any(it.lasts or self._has_just_clashed(it) for it in left):
                 raise Finding(f"rule 3: {old.run} had {old.marker}, and now has no checkpoint that lasts")
             if old.is_stored and not intent.is_replacement and not any(it.is_stored for it in left):
                 raise Finding(f"rule 3: the origin of {old.run} had {old.marker}, and now has no checkpoint")
+
+    def _runs_that_get_a_mixed_step(self, intent: Intent) -> set[str]:
+        """Outside the cluster, a marker names no versions. No call can tell that a part has another save's bytes."""
+        runs = set()
+        for source, targets in intent.copies.items():
+            marker = self._before[source]
+            if marker.state is not None or marker.data not in self._saves or source in self._before.checkpoints:
+                continue
+            parts, _ = self._saves[marker.data]
+            found = {name: self._before[f"{dirname(source)}/{name}"].data or b"" for name in parts}
+            is_long_enough = all(len(found[name]) >= len(data) for name, data in parts.items())
+            if is_long_enough and found != parts:
+                runs |= {self._world.home(it[1]) for it in map(_IN_STEP.fullmatch, targets) if it}
+        return runs
+
+    def _has_just_clashed(self, checkpoint: Checkpoint) -> bool:
+        """An upload that clashes in the origin fails at some time, perhaps right after the call has found it due."""
+        was_due = self._before[checkpoint.marker].state in DUE
+        has_failed = any(it.state in ("failed", "conflict") for it in checkpoint.files.values())
+        return was_due and has_failed and not self.is_certain(*checkpoint.files)
 
     def _is_only_hidden(self, old: Checkpoint) -> bool:
         """An object that is never uploaded may stand in front of the origin's file, which returns after it."""

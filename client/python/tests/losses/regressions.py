@@ -3,7 +3,7 @@
 The seeds in the comments find these losses at commit c4948504, which handles objects as release 0.2.0 does.
 """
 
-from losses.actions import Clear, Copy, Delete, DeleteStep, Move, Save, Sync, Wait, Write
+from losses.actions import Clear, Copy, Delete, DeleteStep, Move, Rewind, Save, Sync, Wait, Write
 from losses.draws import History
 from losses.world import Space
 
@@ -109,6 +109,42 @@ REGRESSIONS = {
             Write("python", "a/data/weights"),
             Write("python", "a/archive/notes"),
             Move("fsspec", "a/data", "a/archive"),
+        ],
+    ),
+    # The next three are from commit 16153e1f. Seed 3416753068: the oracle once blamed the rewind for the clash.
+    "the_upload_of_a_step_clashes_during_a_rewind_to_it": History(
+        Space("x", ttl=True, slow=True),
+        Space("x/run", overwrite=True, slow=True),
+        [
+            Save("url", "a/run/step-0", large=True),
+            Save("url", "a/run/step-1", large=True),
+            Save("url", "a/run/step-2", large=True),
+            Write("gateway", "b/step-0"),
+            Rewind("python", "a/run", 0),
+        ],
+    ),
+    # Seed 3416754356. The oracle once expected the sync to know which save a local shard is from.
+    "a_sync_takes_a_local_step_whose_shard_was_replaced_for_a_checkpoint": History(
+        _PLAIN,
+        _PLAIN,
+        [
+            Save("url", "a/run/step-1"),
+            Save("url", "disk/run/step-1"),
+            Copy("command", "a/run/step-1/__0_0.distcp", "disk/run/step-1/__0_0.distcp"),
+            Sync("command", "disk/run/step-1", "a/run/step-1", delete=True),
+        ],
+    ),
+    # Seed 3416754621. `test_hidden_parts.py` checks what a load then does.
+    "a_copy_late_in_an_outage_leaves_the_origins_shards": History(
+        Space("x"),
+        _PLAIN,
+        [
+            Save("url", "a/run/step-1"),
+            Wait(),
+            Clear("a"),
+            _SYNC_OF_SHARDS,
+            Write("fsspec", "a/run/step-2/__0_0.distcp", outage=True),
+            Copy("fsspec", "b/run/step-1", "a/run/step-1", outage=True),
         ],
     ),
 }
