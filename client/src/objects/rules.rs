@@ -5,6 +5,7 @@
 //! | --- | --- |
 //! | A move deletes a source only when its own, distinct target holds its bytes. | [`check_targets`], [`check_overlap`], [`secure_copy`] |
 //! | The files of a step share one fate. | [`parts_prefix`], [`RequiredPart`], [`marker_ttl`], and the cluster's markers |
+//! | A load never mixes the origin's checkpoint with parts that stay in the cluster. | [`find_hidden_part`] |
 //! | No call silently leaves a run without a checkpoint that lasts. | [`await_successors`], [`RunWatch`] |
 //! | A delete follows the uploads beside it, and a pointer its weights. | [`UploadWait`], [`is_pointer`], [`COMMIT_FILE`] |
 //! | Only a run without a checkpoint is reported as new. | [`Resume::refusal`](crate::Resume::refusal) |
@@ -14,6 +15,7 @@
 pub use super::{
     moves::{Clash, ObjectLocation, SecuredCopy, check_overlap, check_targets, secure_copy},
     run::{
+        hidden::find_hidden_part,
         names::{
             BEST_STEP, COMMIT_FILE, METADATA, MILESTONE, PART_SUFFIX, SAVED_MS, is_marker_by_name, is_pointer,
             parts_prefix, save_time, with_save_time,

@@ -15,6 +15,8 @@ from torch.distributed.checkpoint.metadata import Metadata, StorageMeta
 from torch.distributed.checkpoint.planner import LoadPlan, LoadPlanner
 from torch.distributed.checkpoint.storage import StorageReader
 
+from .._core.calls import complete, step
+from .._native import Rules
 from .._objects.handles import Objects
 from .._objects.run import Checkpoint, Run
 from ..errors import ConflictError, ObjectNotFoundError
@@ -64,6 +66,10 @@ class QuarryReader(FolderStorage, StorageReader):
         if len(saves := {plan.storage_data for plan in plans}) > 1:
             found = ", ".join(sorted(url for url, _ in saves))
             raise ConflictError(f"the ranks load different checkpoints ({found}): let one choose, as load_latest does")
+
+        objects = self._folder.objects._with(timeout=self._folder.timeout)
+        if fault := complete(step(Rules.find_hidden_part(objects, self._folder.key(METADATA)))):
+            raise ConflictError(f"{self.checkpoint_id} is unavailable: {fault}")
         return plans
 
     def read_data(self, plan: LoadPlan, planner: LoadPlanner) -> Any:

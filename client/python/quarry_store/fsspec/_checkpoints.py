@@ -11,7 +11,7 @@ import errno
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from .._core.calls import Steps
+from .._core.calls import Steps, step
 from .._native import Rules
 from .._object_stat import ObjectStat
 from .._objects import handles
@@ -97,11 +97,21 @@ def put_marker(marker: Entry, content: bytes, options: PutOptions, others: Parts
     return stat
 
 
+def check_not_hidden(marker: Entry) -> Steps[None]:
+    """Raises if only the origin has the marker, and an object that stays in the cluster hides one of its shards."""
+    with marker.errors():
+        fault = yield from step(Rules.find_hidden_part(marker.objects._native, marker.key))
+    if fault:
+        raise OSError(errno.EIO, f"the checkpoint is unavailable: {fault}", marker.parent.path)
+
+
 def check_source(marker: Entry) -> Steps[list[str]]:
     """Returns the keys on a marker's list. Raises if its checkpoint is broken, which a copy would hide."""
     with marker.errors():
         named = dict((yield from handles.named_by(marker.objects, marker.key)) or ())
         content = b"" if named else (yield from handles.get(marker.objects, marker.key)) or b""
+    if not named:
+        yield from check_not_hidden(marker)
     lengths = _required_lengths(marker, content)
     for stat in (yield from _find_parts(marker, {*named, *lengths})):
         if fault := Rules.part_fault(stat, named.get(stat.key), lengths.get(stat.key, 0)):

@@ -105,6 +105,12 @@ impl Rules {
     }
 
     #[staticmethod]
+    fn find_hidden_part(objects: &Objects, marker: String) -> PyResult<Call> {
+        let objects = objects.handle.get()?.clone();
+        Call::new(None, async move { Ok(rules::find_hidden_part(&objects, &marker).await?) }.boxed())
+    }
+
+    #[staticmethod]
     fn marker_ttl(left: f64) -> Option<f64> {
         Some(rules::marker_ttl(Duration::try_from_secs_f64(left).ok()?)?.as_secs_f64())
     }

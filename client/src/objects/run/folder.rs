@@ -6,6 +6,7 @@
 //! finished save but no `.metadata` at its top. A *leftover* is a file of a failed save or an interrupted delete.
 
 use super::{
+    hidden::{HIDDEN, stays_in_cluster},
     layouts::finished_save,
     names::{BEST_STEP, DELETING, METADATA, MILESTONE, STAGE_SUFFIX, is_written_by_save, save_time, step_of},
     parts::RequiredPart,
@@ -57,7 +58,8 @@ pub enum CheckpointState {
     Incomplete,
     /// A part is missing, replaced, truncated, expired or lost.
     Broken,
-    /// The cluster does not have all of it, and the origin is down, was not asked, or has archived a part.
+    /// The cluster does not have all of it, and the origin is down, was not asked, or has archived a part. Or only the
+    /// origin has `.metadata`, and an object that stays in the cluster hides one of its parts.
     Unavailable,
 }
 
@@ -131,6 +133,8 @@ pub(super) struct Folder {
     pub(super) is_held: bool,
     /// Whether it needs an object that is only in an archive of the origin.
     pub(super) is_archived: bool,
+    /// Whether only the origin has its `.metadata`, and an object that stays in the cluster hides a part.
+    pub(super) has_hidden_part: bool,
     pub(super) is_milestone: bool,
     /// Whether its `.metadata` names the parts. Otherwise half a copy would look complete.
     pub(super) is_verified: bool,
@@ -210,6 +214,13 @@ impl Facts {
         self.origin.as_ref().and_then(|origin| origin.get(key)).is_some_and(|listed| listed.is_archived)
     }
 
+    /// Whether only the origin has `marker`, and an object that stays in the cluster hides the origin's `part`.
+    fn is_hidden(&self, marker: &ObjectKey, part: &Part) -> bool {
+        self.visible(marker).is_some_and(|stat| stat.state.is_none())
+            && self.visible(&part.key).is_some_and(stays_in_cluster)
+            && self.origin.as_ref().is_some_and(|origin| origin.contains_key(&part.key))
+    }
+
     /// Finds where a part can be read, from the shard's record and the origin's listing.
     fn locate(&self, Part { key, version, length_min }: &Part) -> Places {
         use CheckpointState::{Broken, Unavailable};
@@ -247,7 +258,7 @@ impl Facts {
 
     /// Judges the folder `key`. Without `parts`, all its objects count.
     pub(super) fn judge(&self, step: u64, key: String, metadata: &ObjectKey, mut parts: Vec<Part>) -> Folder {
-        use CheckpointState::{Broken, Complete, Incomplete};
+        use CheckpointState::{Broken, Complete, Incomplete, Unavailable};
         let start = format!("{key}/");
         let is_inside = |key: &&ObjectKey| key.as_str().starts_with(&start);
         let mut files: Vec<ObjectStat> =
@@ -260,12 +271,19 @@ impl Facts {
         let mut is_cluster_only = false;
         let mut is_held = false;
         let mut is_archived = false;
+        let mut has_hidden_part = false;
         let mut in_cluster = true;
         let mut in_origin = true;
         let mut state = Complete;
         let mut detail = self.visible(metadata).map(|it| it.detail.clone()).unwrap_or_default();
         for part in [&Part::any(metadata.clone())].into_iter().chain(&parts) {
-            let places = self.locate(part);
+            let places = if self.is_hidden(metadata, part) {
+                // The origin's checkpoint is intact. If it were called broken, a prune could delete it.
+                has_hidden_part = true;
+                Places { in_cluster: false, in_origin: false, fault: Some((Unavailable, HIDDEN)) }
+            } else {
+                self.locate(part)
+            };
             if let Some(stat) = self.visible(&part.key) {
                 is_cluster_only |= stat.state == Some(UploadState::Never);
                 is_held |= stat.hold_left.is_some() && !places.in_origin;
@@ -323,6 +341,7 @@ impl Facts {
             is_cluster_only,
             is_held,
             is_archived,
+            has_hidden_part,
             is_milestone: stated(MILESTONE) == Some("true"),
             is_verified,
             is_ours: marker.is_some() || record.is_some(),
@@ -336,7 +355,7 @@ impl Facts {
 mod tests {
     use super::*;
     use CheckpointState::{Broken, Complete, Incomplete, Unavailable};
-    use UploadState::{Expired, Manual, Uploaded};
+    use UploadState::{Conflict, Expired, Manual, Never, Pending, Uploaded};
     use quarry_proto::v1;
     use std::time::Duration;
 
@@ -377,6 +396,18 @@ mod tests {
         assert_eq!(with(stat(Expired, false), None), (Broken, false, false));
         assert_eq!(with(ObjectStat { lost_page: Some(0), ..stat(Manual, true) }, one), (Broken, false, false));
         assert_eq!(with(ObjectStat { version: None, ..stat(Uploaded, true) }, both), (Broken, false, false));
+    }
+
+    #[test]
+    fn the_origins_checkpoint_is_unavailable_while_an_object_that_stays_in_the_cluster_hides_a_part() {
+        let with = |state, origin: &[&str]| judge(None, Some(Record::Object(stat(state, true))), Some(origin)).0;
+        for state in [Manual, Never, Conflict] {
+            assert_eq!(with(state, &[METADATA, "a"]), Unavailable);
+            // This object hides nothing: it supplies a part that the origin lacks.
+            assert_eq!(with(state, &[METADATA]), Complete);
+        }
+        assert_eq!(with(Pending, &[METADATA, "a"]), Complete);
+        assert_eq!(with(Uploaded, &[METADATA, "a"]), Complete);
     }
 
     #[test]

@@ -6,6 +6,7 @@
 //! | `names` | the steps in folder names, and the names that a save leaves |
 //! | `contents` | the files that the bytes of a `.metadata` refer to |
 //! | `parts` | deciding whether an object is the part that a marker requires |
+//! | `hidden` | finding a part of the origin's checkpoint that an object in the cluster hides |
 //! | `layouts` | recognising finished saves that have no `.metadata` |
 //! | `scanner` | collecting what the shards and the origin have in a folder |
 //! | `folder` | deciding from those facts whether a checkpoint loads, and from where |
@@ -25,6 +26,7 @@ mod durability;
 mod folder;
 mod foreign;
 mod handle;
+pub(super) mod hidden;
 mod layouts;
 pub(super) mod markers;
 pub(super) mod names;

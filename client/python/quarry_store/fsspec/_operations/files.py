@@ -7,10 +7,10 @@ from fsspec.compression import compr
 from fsspec.core import get_compression
 
 from ..._core.calls import complete
-from .. import _outage, _saves, _writing
+from .. import _checkpoints, _outage, _saves, _writing
 from .._callers import is_torch, is_torchtitan, reported_to_trainer
 from .._entry import Entry
-from .._names import METADATA
+from .._names import METADATA, is_marker
 from .._reading import ReadFile
 from .._writing import CompressedFile, Draft, WriteFile
 from .base import Base
@@ -62,6 +62,9 @@ class Files(Base):
 
     def _open_to_read(self, entry: Entry, block_size: int | None, options: dict[str, Any]) -> ReadFile:
         file = ReadFile(self, entry, block_size, options)
+        # Every rank opens the marker. Only one that the cluster does not have can have a hidden shard.
+        if file.details["state"] is None and is_marker(entry.key) and is_torch(self._caller):
+            complete(_checkpoints.check_not_hidden(entry))
         if entry.name == METADATA and is_torch(self._caller):
             _outage.note_marker(entry, exists=True)
             # Any other program may load an earlier step only to evaluate it.

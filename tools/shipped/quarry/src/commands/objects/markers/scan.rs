@@ -25,7 +25,7 @@ use crate::commands::{
 use futures::{StreamExt as _, stream};
 use quarry_client::{
     Checkpoint, ObjectKey, ObjectOptions, Objects, Version,
-    rules::{FoundPart, RequiredPart, is_marker_by_name, parts_prefix},
+    rules::{FoundPart, RequiredPart, find_hidden_part, is_marker_by_name, parts_prefix},
 };
 use quarry_tools_common::exit::{Failure, Format};
 use std::collections::BTreeMap;
@@ -206,6 +206,12 @@ impl<'a> MarkerScan<'a> {
         marker.parts.iter().try_for_each(|(part, version)| self.check_version(*part, *version))?;
         lengths.into_iter().try_for_each(|(part, length_min)| self.check_length(part, length_min))?;
         if let Source::Object(objects, key) = source {
+            // Without a list, no version shows that a part belongs to another save.
+            if *basis == Basis::Bytes
+                && let Some(fault) = find_hidden_part(objects, key.as_str()).await?
+            {
+                return Err(Failure::error(printable(&format!("it is not copied, because its part {fault}"))));
+            }
             let stats = objects.stat_many(elsewhere.iter().map(|(key, _)| key)).await;
             for ((part, version), stat) in elsewhere.into_iter().zip(stats) {
                 let stat = stat?.ok_or_else(|| refusal(part.as_str(), "is missing"))?;
