@@ -14,10 +14,10 @@ use crate::{
 };
 use quarry_wire::object::UploadState;
 
-/// The words that follow the name of a hidden part in a message. They advise no delete, because in a namespace with
-/// overwrite that would also remove the origin's file.
+/// The words that follow the name of a hidden part in a message. In a namespace with overwrite, its delete or upload
+/// would destroy the origin's file.
 pub(super) const HIDDEN: &str = "was put into the cluster in front of the origin's file, and may belong to another \
-    save; the manual says under \"Hidden parts\" how to restore it";
+    save; do not delete or persist it before you have read \"Hidden parts\" in docs/reference/runs.md";
 
 /// Whether no upload is going to bring this object to the origin. An object whose upload is due is what its writer
 /// wants the origin to have, and it ends in a conflict if it may not replace the file there.
