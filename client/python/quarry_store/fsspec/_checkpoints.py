@@ -59,7 +59,9 @@ def make_way(entry: Entry, options: PutOptions) -> Steps[PutOptions]:
     is_conditional = options.get("if_absent") or options.get("if_version")
     if not is_conditional and (leftover := (yield from _outage.stat_for_write(entry))):
         if is_local(leftover):
-            yield from entry.delete(leftover)
+            # The put replaces a leftover that has to stay, and the origin keeps its file until an upload.
+            if not (yield from may_hide_checkpoint(entry.parent)):
+                yield from entry.delete(leftover)
         elif not entry.objects.overwrite:
             yield from release_shards(entry)
             yield from entry.delete(leftover)
@@ -71,6 +73,21 @@ def make_way(entry: Entry, options: PutOptions) -> Steps[PutOptions]:
     if entry.objects.origin and not options.get("upload") and not options.get("wait_for_origin"):
         return options | {"upload": "manual"}
     return options
+
+
+def may_hide_checkpoint(folder: Entry) -> Steps[bool]:
+    """Whether the delete of a leftover in `folder` could break a checkpoint that only the origin has.
+
+    With overwrite, a delete also removes the origin's file that the leftover hides. It is safe only once the origin has
+    answered that the folder has no marker.
+    """
+    if not (folder.objects.overwrite and folder.objects.origin):
+        return False
+    for name in (METADATA, f"__0{METADATA}"):
+        marker = yield from _outage.stat_for_write(folder.with_origin.child(name))
+        if _outage.is_away(folder) or (marker and marker.state is None):
+            return True
+    return False
 
 
 def is_local(stat: ObjectStat) -> bool:

@@ -59,10 +59,15 @@ def begin(folder: Entry) -> Steps[None]:
     rank, size = (distributed.get_rank(), distributed.get_world_size()) if distributed.is_initialized() else (0, 1)
     if rank != 0:
         return
+
+    # Each rank replaces its own leftover. Rank 0 deletes those of ranks that this job no longer has.
+    orphans = []
     for stat in stats:
-        # Each rank replaces its own leftover. Rank 0 deletes those of ranks that this job no longer has.
         match = SAVED_SHARD.fullmatch(stat.key.removeprefix(folder.prefix))
         if match and int(match["rank"]) >= size and _checkpoints.is_local(stat):
+            orphans.append(stat)
+    if orphans and not (yield from _checkpoints.may_hide_checkpoint(folder)):
+        for stat in orphans:
             with suppress(ConflictError):
                 yield from folder.at_key(stat.key).delete(stat)
 

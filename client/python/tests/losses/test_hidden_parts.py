@@ -1,7 +1,7 @@
 """A save that dies during an outage leaves its shard in front of the origin's checkpoint of the same step."""
 
-from collections.abc import Iterator
 from contextlib import closing
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -9,7 +9,6 @@ import torch
 import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint.fsspec_filesystem import FsspecReader, FsspecWriter
 
-from losses.driver import local_cluster
 from losses.world import TIMEOUT, CommandError, Site, Space, World
 from quarry_store.dcp import QuarryReader, load_latest
 from support import eventually
@@ -17,14 +16,6 @@ from support import eventually
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 
 _HIDDEN = "run/step-2/__0_0.distcp was put into the cluster in front of the origin's file"
-
-
-@pytest.fixture(scope="module")
-def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    with local_cluster(tmp_path_factory.mktemp("hidden")) as cluster:
-        site = Site(*cluster)
-        with site.client:
-            yield site
 
 
 class DyingWriter(FsspecWriter):
@@ -35,6 +26,19 @@ class DyingWriter(FsspecWriter):
 def save(world: World, step: int, weight: int, writer: type[FsspecWriter] = FsspecWriter, **options: Any) -> None:
     storage = writer(world.url(f"a/run/step-{step}"), **world.fs_options, **options)
     dcp.save({"weight": torch.tensor(weight)}, storage_writer=storage, no_dist=True)
+
+
+def leave_two_steps_to_the_origin(world: World) -> None:
+    run = world.run("a/run")
+    for step in (1, 2):
+        save(world, step, weight=step)
+        run.persist(step, TIMEOUT)
+    world.site.client.clear_namespace(run.objects.name)
+
+
+def die_in_save_of_step_2(world: World, **options: Any) -> None:
+    with pytest.raises(dcp.CheckpointException, match="the job dies"):
+        save(world, 2, weight=99, writer=DyingWriter, **options)
 
 
 def loaded_weight(reader: dcp.StorageReader) -> int:
@@ -52,13 +56,9 @@ def test_no_load_mixes_the_origins_step_with_the_shard_of_a_dead_save(
 ) -> None:
     with closing(World(site, Space("x", overwrite=overwrite), Space())) as world:
         run = world.run("a/run")
-        for step in (1, 2):
-            save(world, step, weight=step)
-            run.persist(step, TIMEOUT)
-        site.client.clear_namespace(run.objects.name)
-        dies = pytest.raises(dcp.CheckpointException, match="the job dies")
-        with world.outage(TIMEOUT), pytest.warns(RuntimeWarning, match="is away"), dies:
-            save(world, 2, weight=99, writer=DyingWriter, upload=upload)
+        leave_two_steps_to_the_origin(world)
+        with world.outage(TIMEOUT), pytest.warns(RuntimeWarning, match="is away"):
+            die_in_save_of_step_2(world, upload=upload)
         eventually(lambda: run.objects.stat("run/step-2/__0_0.distcp").state == part_state)
 
         readers = [QuarryReader(run, 2), FsspecReader(world.url("a/run/step-2"), **world.fs_options)]
@@ -92,3 +92,30 @@ def test_no_load_mixes_the_origins_step_with_the_shard_of_a_dead_save(
         else:
             world.quarry("rm", world.url(part))
         assert [loaded_weight(reader) for reader in readers] == [2, 2]
+
+
+@pytest.mark.filterwarnings("ignore:the origin of .* is away")
+@pytest.mark.parametrize("is_origin_back", [False, True])
+def test_a_repeated_save_deletes_no_leftover_that_hides_a_shard_of_the_origin(site: Site, is_origin_back: bool) -> None:
+    """With overwrite, that delete would reach the origin. The first job has had a second rank, and the next has not."""
+    with closing(World(site, Space("x", overwrite=True), Space())) as world:
+        objects = world.objects("a/run")
+        shards = [f"run/step-2/__{rank}_0.distcp" for rank in (0, 1)]
+        objects.put(shards[1], b"the origin's second shard", wait_for_origin=TIMEOUT)
+        leave_two_steps_to_the_origin(world)
+        files = [Path(world.home(f"a/{key}")) for key in shards]
+        saved = [file.read_bytes() for file in files]
+
+        with world.outage(TIMEOUT):
+            world.timeout = 3
+            die_in_save_of_step_2(world)
+            objects.put(shards[1], b"the dead job's second shard", upload="manual", timeout=world.timeout)
+            if not is_origin_back:
+                die_in_save_of_step_2(world)
+        if is_origin_back:
+            # Its timeout differs, so this file system knows nothing of the outage, like that of a restarted job.
+            with pytest.raises(dcp.CheckpointException, match="the checkpoint is complete"):
+                save(world, 2, weight=99)
+
+        assert [objects.stat(key).state for key in shards] == ["manual", "manual"]
+        assert [file.read_bytes() for file in files] == saved

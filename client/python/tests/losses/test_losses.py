@@ -1,7 +1,6 @@
 """The quick form of the search for losses. `oracle.py` has the rules."""
 
 import os
-from collections.abc import Iterator
 from contextlib import closing
 
 import pytest
@@ -23,19 +22,11 @@ from losses.actions import (
     Write,
 )
 from losses.draws import History, draw
-from losses.driver import local_cluster, play
+from losses.driver import play
 from losses.regressions import REGRESSIONS
 from losses.world import TIMEOUT, CommandError, Site, Space, World
 
 _SEEDS = [int(os.environ["QUARRY_SEED"])] if os.environ.get("QUARRY_SEED") else [1, 5, 237, 348, 2496]
-
-
-@pytest.fixture(scope="module")
-def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    with local_cluster(tmp_path_factory.mktemp("losses")) as cluster:
-        site = Site(*cluster)
-        with site.client:
-            yield site
 
 
 @pytest.mark.parametrize("seed", _SEEDS)
