@@ -20,10 +20,14 @@ use quarry_tests::{
     soon,
     wait::TIMEOUT,
 };
-use quarry_wire::runs::{Run, RunHolder, Runs};
+use quarry_wire::{
+    manifest::MANIFEST_BYTES,
+    runs::{Run, RunHolder, Runs},
+};
 use std::sync::Mutex;
 
-const BYTES: usize = 3_000;
+/// The buffers of each block. The second has the length of a manifest, and is therefore stored in parts.
+const LENGTHS: [&[usize]; 2] = [&[3_000], &[12, 11]];
 
 /// An engine that has stored a block of one part and a block of two, in two copies.
 struct Engine {
@@ -41,7 +45,8 @@ impl Engine {
         (options.lease_hits, options.budget, options.client.timeout) = (true, TIMEOUT, TIMEOUT);
         let blocks = BlockClient::connect(Cluster::from_file(relays.cluster_file()).unwrap(), options).await.unwrap();
         let keys = ["whole", "parts"].map(BlockKey::new);
-        let contents = [0..1, 1..3].map(|seeds| Vec::from_iter(seeds.map(|seed| Bytes::from(pattern(seed, BYTES)))));
+        let contents =
+            LENGTHS.map(|it| Vec::from_iter((0..).zip(it).map(|(seed, it)| Bytes::from(pattern(seed, *it)))));
         assert_eq!(blocks.store(keys.iter().cloned().zip(contents.clone()).collect(), None).await.ok, [true; 2]);
         Self { blocks, keys, contents, relays, _cluster: cluster }
     }
@@ -66,7 +71,8 @@ impl Engine {
     /// Returns the number of loaded blocks, whose bytes must be right.
     async fn load(&self) -> usize {
         let memory = self.blocks.client().unwrap().buffers(1 << 16).unwrap();
-        let buffers = self.contents.iter().map(|parts| parts.iter().map(|_| memory.try_take(BYTES).unwrap()).collect());
+        let buffers =
+            self.contents.iter().map(|parts| parts.iter().map(|it| memory.try_take(it.len()).unwrap()).collect());
         let (buffers, loaded) = self.blocks.load(&self.keys, None).read_into(buffers.collect()).await;
         for ((buffers, parts), is_loaded) in buffers.into_iter().zip(&self.contents).zip(&loaded.ok) {
             assert!(!is_loaded || buffers.into_iter().zip(parts).all(|(mut buffer, part)| *buffer.bytes() == part[..]));
@@ -113,7 +119,7 @@ async fn a_forged_copy_in_a_run_is_not_read_and_another_copy_is() {
         }
     }
     engine.change_runs(|run| {
-        run.values.iter_mut().filter(|it| it.payload_bytes == BYTES as u64).for_each(|it| it.payload_crc ^= 1)
+        run.values.iter_mut().filter(|it| it.payload_bytes != MANIFEST_BYTES).for_each(|it| it.payload_crc ^= 1)
     });
     engine.assert_reads_nothing("a forged CRC is refused".to_owned()).await;
     engine.assert_unharmed().await;

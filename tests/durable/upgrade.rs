@@ -538,6 +538,8 @@ async fn an_engine_keeps_its_leased_hits_while_meta_nodes_of_version_11_are_upda
 }
 
 async fn assert_leased_hits_survive_update(build: Build) {
+    // A block with the length of a manifest is stored as a part, which the leaders must find too.
+    const BLOCK_BYTES: usize = 23;
     for shards in [1, 8] {
         let (installation, mut cluster) = Installation::start_sharded(build, 3, shards).await;
         cluster.patient_client().await.create_namespace(NamespaceSpec::cache("kv")).await.unwrap();
@@ -549,13 +551,13 @@ async fn assert_leased_hits_survive_update(build: Build) {
         let (keys, group) = (Vec::from_iter((0..48).map(|number| BlockKey::new([number]))), Some(Group::new("model")));
         let assert_hits = async |engine: &BlockClient| {
             let memory = engine.client().unwrap().buffers(1 << 20).unwrap();
-            let buffers = keys.iter().map(|_| vec![memory.try_take(BYTES).unwrap()]).collect();
+            let buffers = keys.iter().map(|_| vec![memory.try_take(BLOCK_BYTES).unwrap()]).collect();
             let (buffers, loaded) = engine.load(&keys, group).read_into(buffers).await;
             assert!(!loaded.ok.contains(&false), "{loaded:?}");
-            assert!((0..).zip(buffers).all(|(number, mut block)| *block[0].bytes() == [number; BYTES]));
+            assert!((0..).zip(buffers).all(|(number, mut block)| *block[0].bytes() == [number; BLOCK_BYTES]));
         };
         let engine = connect().await;
-        let blocks = (0..).zip(&keys).map(|(number, key)| (key.clone(), vec![vec![number; BYTES].into()]));
+        let blocks = (0..).zip(&keys).map(|(number, key)| (key.clone(), vec![vec![number; BLOCK_BYTES].into()]));
         engine.store(blocks.collect(), group).await;
         assert_hits(&engine).await;
         for meta in cluster.metas() {

@@ -16,6 +16,9 @@ use quarry_tests::{
 };
 use std::ops::Range;
 
+/// The lengths of a small block's buffers that are stored as parts, because their sum is the length of a manifest.
+pub(crate) const PARTS: &[usize] = &[12, 11];
+
 pub(crate) async fn connect(cluster: &TestCluster, namespace: &str) -> Result<BlockClient, BlockError> {
     let mut options = BlockOptions::new(namespace);
     (options.budget, options.lock_ttl, options.client.timeout) = (TIMEOUT, 10 * TIMEOUT, TIMEOUT);
@@ -109,7 +112,8 @@ async fn locked_blocks_of_any_shape_survive_a_clear() {
     let (group, parts) = (Group::new("model"), [23, 2 * PART_BYTES + 1, 4_096]);
     store(&blocks, 0..2, &[100], None).await;
     store(&blocks, 2..4, &parts, Some(group)).await;
-    assert_eq!(blocks.lookup(&keys(0..5), None).await.ok, [true, true, true, true, false]);
+    assert_eq!(blocks.lookup(&keys(0..3), None).await.ok, [true, true, false]);
+    assert_eq!(blocks.lookup(&keys(2..4), Some(group)).await.ok, [true, true]);
     blocks.unlock(&keys(3..4));
     blocks.clear(group).await.unwrap();
     assert_eq!(load(&blocks, 2..4, &parts, Some(group)).await.ok, [true, false]);
@@ -138,7 +142,7 @@ async fn a_miss_writes_no_entry_and_a_hit_at_most_two() {
     let (blocks, name) = engine(&cluster).await;
     let group = Some(Group::new("model"));
     store(&blocks, 0..16, &[1_000], None).await;
-    store(&blocks, 16..32, &[1_000, 1_000], group).await;
+    store(&blocks, 16..32, PARTS, group).await;
     let applied = async || cluster.status(cluster.metas()[0]).await.unwrap().groups[1].applied;
     // The shard's own ticks and seals add a few entries.
     for (numbers, group, found, most) in
@@ -167,11 +171,11 @@ async fn one_engine_locks_three_long_prompts() {
     let cluster = TestCluster::start_small(1, 1 << 30).await;
     let (blocks, _) = engine(&cluster).await;
     for prompt in [0..512, 512..1_024, 1_024..1_536] {
-        store(&blocks, prompt.clone(), &[64; 40], None).await;
+        store(&blocks, prompt.clone(), &[1; 23], None).await;
         let found = blocks.lookup(&keys(prompt), None).await;
         assert_eq!(hits(&found), 512, "{:?}", found.error);
     }
-    assert_eq!(hits(&load(&blocks, 1_500..1_536, &[64; 40], None).await), 36);
+    assert_eq!(hits(&load(&blocks, 1_500..1_536, &[1; 23], None).await), 36);
 }
 
 /// Four engines stand for 1,024, each of which has four waiting requests.
@@ -211,9 +215,9 @@ async fn past_the_limit_a_lookup_locks_its_leading_blocks_and_is_counted() {
 const BLOCK: usize = 1_000_000;
 
 /// Stores new blocks one by one until eviction has taken some of `watched`. Returns which of these remain.
-async fn evict_some(blocks: &BlockClient, namespace: &str, watched: Range<u64>) -> Vec<bool> {
+async fn evict_some(blocks: &BlockClient, namespace: &str, watched: Range<u64>, group: Group) -> Vec<bool> {
     let values = blocks.client().unwrap().namespace(namespace).await.unwrap();
-    let heads = Vec::from_iter(keys(watched).iter().map(|key| key.head().clone()));
+    let heads = Vec::from_iter(watched.map(|number| BlockKey::in_group(group, number.to_le_bytes()).head().clone()));
     for number in 1_000..2_000 {
         store(blocks, number..number + 1, &[BLOCK], None).await;
         // Unlike a lookup, this is no use.
@@ -240,7 +244,7 @@ async fn eviction_takes_the_tail_of_a_prompt_before_its_head() {
     store(&blocks, 0..64, &[BLOCK], None).await;
     // One call finds the blocks missing, and the next orders them.
     await_lookups(&cluster, 2.0).await;
-    let left = evict_some(&blocks, &name, 0..64).await;
+    let left = evict_some(&blocks, &name, 0..64, Group::default()).await;
     assert!(left[0] && !left[63], "{left:?}");
     let evicted = metric(&cluster, "quarry_meta_namespace_evicted_bytes_total", &[("namespace", &name)]).await;
     let stored = metric(&cluster, "quarry_meta_namespace_stored_bytes_total", &[("namespace", &name)]).await;
@@ -249,16 +253,40 @@ async fn eviction_takes_the_tail_of_a_prompt_before_its_head() {
 
 #[tokio::test]
 async fn a_second_store_and_a_touch_count_as_use() {
-    let cluster = cache(1, 128 << 20).await;
-    let (blocks, name) = engine(&cluster).await;
-    for number in 0..64 {
-        store(&blocks, number..number + 1, &[BLOCK], None).await;
+    // The touch names no group. It makes one call for the default group, and one for that of the stores.
+    for (group, touch_calls) in [(None, 1.0), (Some(Group::new("model")), 2.0)] {
+        let cluster = cache(1, 128 << 20).await;
+        let (blocks, name) = engine(&cluster).await;
+        for number in 0..64 {
+            store(&blocks, number..number + 1, &[BLOCK], group).await;
+        }
+        store(&blocks, 0..1, &[BLOCK], group).await;
+        blocks.touch(&keys(8..9));
+        await_lookups(&cluster, 65.0 + touch_calls).await;
+        let left = evict_some(&blocks, &name, 0..24, group.unwrap_or_default()).await;
+        assert!(left[0] && left[8], "{left:?}");
     }
-    store(&blocks, 0..1, &[BLOCK], None).await;
-    blocks.touch(&keys(8..9));
-    await_lookups(&cluster, 66.0).await;
-    let left = evict_some(&blocks, &name, 0..24).await;
-    assert!(left[0] && left[8], "{left:?}");
+}
+
+#[tokio::test]
+async fn a_job_may_mix_groups_and_a_key_without_one_takes_that_of_the_job() {
+    let cluster = shared().await;
+    let (blocks, _) = engine(&cluster).await;
+    let (own, other) = (Group::new("own"), Group::new("other"));
+    let mixed = vec![BlockKey::in_group(own, "block"), BlockKey::new("block")];
+    store_under(&blocks, mixed.clone(), 0..2, PARTS, Some(other)).await;
+    assert_eq!(load_under(&blocks, &mixed, 0..2, PARTS, None).await.ok, [true, false]);
+    let explicit = [own, other].map(|group| BlockKey::in_group(group, "block"));
+    assert_eq!(load_under(&blocks, &explicit, 0..2, PARTS, None).await.ok, [true, true]);
+
+    assert_eq!(blocks.lookup(&mixed, Some(other)).await.ok, [true, true]);
+    blocks.clear(own).await.unwrap();
+    blocks.clear(other).await.unwrap();
+    // This unlock could mean either block, so both stay.
+    blocks.unlock(&mixed[1..]);
+    assert_eq!(load_under(&blocks, &mixed, 0..2, PARTS, Some(other)).await.ok, [true, true]);
+    blocks.unlock(&mixed[..1]);
+    assert_eq!(blocks.locked(), 0);
 }
 
 #[tokio::test]

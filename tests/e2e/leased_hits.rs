@@ -2,11 +2,11 @@
 //!
 //! The engine's clock moves only when a test says so. Its leases thus end at a chosen moment on any machine.
 
-use crate::blocks::{cache, connect, engine, hits, keys, load, store};
+use crate::blocks::{PARTS, cache, connect, engine, hits, keys, load, store};
 use quarry_admin::scrape::Scrape;
 use quarry_client::{
-    CallError, Clock, Cluster, GetError, Options, PutItem, Version,
-    blocks::{BlockClient, BlockError, BlockOptions, Group},
+    CallError, Clock, Cluster, GetError, Options,
+    blocks::{BlockClient, BlockError, BlockKey, BlockOptions, Group},
 };
 use quarry_tests::{
     Signal, TestCluster,
@@ -15,9 +15,8 @@ use quarry_tests::{
     soon, tools,
     wait::TIMEOUT,
 };
-use quarry_wire::manifest::{Manifest, PARTS_MAX};
+use quarry_wire::manifest::Manifest;
 use std::{
-    collections::BTreeSet,
     ops::Range,
     sync::{
         Arc,
@@ -26,8 +25,6 @@ use std::{
     thread,
     time::Duration,
 };
-
-const PARTS: &[usize] = &[1_000, 1_000];
 
 #[derive(Debug, Default)]
 struct ManualClock {
@@ -224,43 +221,15 @@ async fn after_a_lapse_a_block_loads_if_it_still_exists_and_never_from_another_w
     before_the_pin(async || {
         let other = connect(&cluster, &name).await.unwrap();
         let values = other.client().unwrap().namespace(&name).await.unwrap();
-        let block = keys(1..2).remove(0);
+        let block = BlockKey::in_group(group(), 1_u64.to_le_bytes());
         let manifest = Manifest::decode(&values.get(block.head()).await.unwrap().unwrap().bytes).unwrap();
         values.delete(manifest.part_keys().last().unwrap()).await.unwrap();
-        assert_eq!(other.store(vec![(block, vec![vec![0; 1_000].into(); 2])], Some(group())).await.ok, [true]);
+        let buffers = PARTS.iter().map(|length| vec![0; *length].into()).collect();
+        assert_eq!(other.store(vec![(block, buffers)], Some(group())).await.ok, [true]);
     });
     reader.end_leases();
     let loaded = load(&reader.blocks, 0..2, PARTS, Some(group())).await;
     assert!(loaded.ok == [true, false] && matches!(loaded.error, Some(BlockError::Lapsed)), "{loaded:?}");
     assert_eq!(reader.blocks.stats().lapsed, 1);
     assert!(reader.blocks.outage().is_none());
-}
-
-#[tokio::test]
-async fn a_manifest_with_a_random_id_is_read_even_if_its_crc_suits_a_derived_one() {
-    let cluster = shared().await;
-    let (pinning, name) = engine(&cluster).await;
-    let leasing = Engine::start(&cluster, &name).await.blocks;
-    let values = leasing.client().unwrap().namespace(&name).await.unwrap();
-    for (block, is_lookalike) in [(0, false), (1, true)] {
-        let head = keys(block..block + 1)[0].head().clone();
-        let last = values.put(format!("before {block}"), "").await.unwrap();
-        let version = Version { clock: last.clock.next(1), ..last };
-        let crc_of = |parts| crc32c::crc32c(&Manifest::new(&head, version, None, parts).encode());
-        let derivable: BTreeSet<u32> = (1..=PARTS_MAX).map(crc_of).collect();
-        let mut bytes = *b"................\x02\0\0\0KVM";
-        for id in block.. {
-            bytes[..8].copy_from_slice(&id.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_le_bytes());
-            if derivable.contains(&crc32c::crc32c(&bytes)) == is_lookalike {
-                break;
-            }
-        }
-        assert_eq!(values.put(&head, bytes.to_vec()).await.unwrap(), version);
-        let parts = Manifest::decode(&bytes).unwrap().part_keys().zip(block << 12..);
-        let parts = parts.map(|(key, seed)| PutItem::create(key, pattern(seed, 1_000)));
-        assert!(values.put_many(parts.collect()).await.iter().all(Result::is_ok));
-    }
-    for blocks in [leasing, pinning] {
-        assert_eq!(load(&blocks, 0..2, PARTS, None).await.ok, [true, true]);
-    }
 }

@@ -1,7 +1,7 @@
 //! The disk tier of a whole cluster: hits beyond the memory and after restarts, and disks that go bad.
 
 use crate::{
-    blocks::{connect, engine, hits, keys, load, metric, store},
+    blocks::{PARTS, connect, engine, hits, keys, load, metric, store},
     whole_blocks,
 };
 use quarry_admin::scrape::Scrape;
@@ -216,7 +216,7 @@ async fn an_orderly_restart_of_the_cluster_keeps_blocks_with_parts_and_a_crash_k
     let (blocks, name) = engine(&cluster).await;
     let (kept, cleared, parts) = (Group::new("kept"), whole_blocks::group(), [23, PART_BYTES + 1]);
     store(&blocks, 0..4, &parts, Some(kept)).await;
-    store(&blocks, 4..8, &[1_000], Some(cleared)).await;
+    store(&blocks, 4..8, PARTS, Some(cleared)).await;
     whole_blocks::store(&blocks, 0..4, &[1_000, 1_000]).await;
     blocks.close().await;
     cluster.stop().await.unwrap();
@@ -225,7 +225,7 @@ async fn an_orderly_restart_of_the_cluster_keeps_blocks_with_parts_and_a_crash_k
     let blocks = connect(&cluster, &name).await.unwrap();
     soon("the disk is back", async || (hits(&blocks.lookup(&keys(0..4), Some(kept)).await) == 4).then_some(())).await;
     assert_eq!(hits(&load(&blocks, 0..4, &parts, Some(kept)).await), 4);
-    assert_eq!(hits(&load(&blocks, 4..8, &[1_000], Some(cleared)).await), 4);
+    assert_eq!(hits(&load(&blocks, 4..8, PARTS, Some(cleared)).await), 4);
     // The other two are only on disk when they are cleared.
     assert_eq!(hits(&whole_blocks::load(&blocks, 0..2, &[1_000, 1_000]).await), 2);
     blocks.clear(cleared).await.unwrap();
@@ -235,7 +235,7 @@ async fn an_orderly_restart_of_the_cluster_keeps_blocks_with_parts_and_a_crash_k
     cluster.wait_ready(TIMEOUT).await.unwrap();
     let blocks = connect(&cluster, &name).await.unwrap();
     soon("the disk is back", async || (hits(&load(&blocks, 0..4, &parts, Some(kept)).await) == 4).then_some(())).await;
-    assert_eq!(hits(&load(&blocks, 4..8, &[1_000], Some(cleared)).await), 0);
+    assert_eq!(hits(&load(&blocks, 4..8, PARTS, Some(cleared)).await), 0);
     assert_eq!(hits(&whole_blocks::load(&blocks, 0..4, &[1_000, 1_000]).await), 0);
 }
 

@@ -1,4 +1,4 @@
-//! Blocks under keys that carry their group, and stores that follow a miss.
+//! Blocks that are stored as one value, and stores that follow a miss.
 
 use crate::blocks::{connect, engine, hits, load_under, store_under};
 use quarry_client::{
@@ -56,7 +56,7 @@ async fn a_block_of_under_4_mib_is_one_value_and_a_clear_deletes_all_but_spares_
         assert_eq!(load(&blocks, 0..3, lengths).await.ok, [true, true, false], "{lengths:?}");
 
         blocks.clear(group()).await.unwrap();
-        assert_eq!(count(&values).await, 1, "only the marker remains");
+        assert_eq!(count(&values).await, 0);
         assert_eq!(load(&blocks, 0..2, lengths).await.ok, [true, false], "{lengths:?}");
         blocks.unlock(&keys(0..1));
     }

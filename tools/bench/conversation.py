@@ -39,10 +39,10 @@ def new_pools() -> tuple[Any, Any]:
     return np.resize(np.arange(251, dtype="u1"), SHAPE[:3]), np.zeros(SHAPE[:3], "u1")
 
 
-def start(cleanup: ExitStack, name: str, key_format: int) -> Cluster:
+def start(cleanup: ExitStack, name: str) -> Cluster:
     if name == "mooncake":
-        return Cluster(name, start_mooncake(cleanup, NODE_BYTES, nodes=COPIES), COPIES, key_format)
-    return Cluster(name, start_sharded_cache(cleanup, SHARDS[name], COPIES, NODE_BYTES), COPIES, key_format)
+        return Cluster(name, start_mooncake(cleanup, NODE_BYTES, nodes=COPIES), COPIES)
+    return Cluster(name, start_sharded_cache(cleanup, SHARDS[name], COPIES, NODE_BYTES), COPIES)
 
 
 def fill_index(store: Quarry | Rival, values: int, pools: tuple[Any, Any]) -> None:
@@ -108,7 +108,7 @@ def crowd(cluster: Cluster, conversations: int, seconds: int) -> dict[str, float
 
 def compare(cleanup: ExitStack, arguments: argparse.Namespace) -> dict[str, dict[str, float]]:
     rounds = arguments.rounds
-    clusters = [start(cleanup, name, arguments.key_format) for name in arguments.stores]
+    clusters = [start(cleanup, name) for name in arguments.stores]
     pools = new_pools()
     stores = {it.name: it.connect(cleanup, pools) for it in clusters}
     for store in stores.values():

@@ -51,7 +51,7 @@ class Rig:
     def engine(self) -> Any:
         from quarry_store.blocks import BlockClient
 
-        return BlockClient(CLUSTER_FILE, credentials=CREDENTIALS, budget=60, key_format=2)
+        return BlockClient(CLUSTER_FILE, credentials=CREDENTIALS, budget=60)
 
     def store(self, engine: Any, keys: list[Any], buffers: int = 1) -> None:
         for at in range(0, len(keys), CALL_BLOCKS):

@@ -22,11 +22,11 @@ BLOCKS = 2048
 STEP_BLOCKS = 512
 
 
-def start(cleanup: ExitStack, name: str, shape: Shape, key_format: int) -> Cluster:
+def start(cleanup: ExitStack, name: str, shape: Shape) -> Cluster:
     memory_bytes = (1 + (shape.bytes * 5 // 4 >> 30)) << 30
     if name == "mooncake":
-        return Cluster(name, start_mooncake(cleanup, memory_bytes), 1, key_format)
-    return Cluster(name, start_sharded_cache(cleanup, 1, 1, memory_bytes), 1, key_format)
+        return Cluster(name, start_mooncake(cleanup, memory_bytes), 1)
+    return Cluster(name, start_sharded_cache(cleanup, 1, 1, memory_bytes), 1)
 
 
 def first_hits(cluster: Cluster, shape: Shape, rounds: int) -> Iterator[dict[str, float]]:
@@ -68,7 +68,7 @@ def main() -> None:
     figures: dict[str, dict[str, float]] = {}
     for name in arguments.stores:
         with ExitStack() as cleanup:
-            rounds = list(first_hits(start(cleanup, name, shape, arguments.key_format), shape, arguments.rounds))
+            rounds = list(first_hits(start(cleanup, name, shape), shape, arguments.rounds))
         for figure in rounds[0]:
             figures.setdefault(f"{figure}, us", {})[name] = 1e6 * median(it[figure] for it in rounds)
     print_table(figures)

@@ -90,7 +90,7 @@ def main() -> None:
     with ExitStack() as cleanup:
         stores: dict[str, Quarry | Rival] = {}
         if "quarry" in arguments.stores:
-            stores["quarry"] = Quarry(cleanup, start_touched_cache(cleanup, memory_gib), arguments.key_format, *pools)
+            stores["quarry"] = Quarry(cleanup, start_touched_cache(cleanup, memory_gib), *pools)
         if "mooncake" in arguments.stores:
             mooncake = Mooncake(start_mooncake(cleanup, memory_gib << 30), *pools)
             cleanup.callback(mooncake.store.close)

@@ -84,12 +84,6 @@ impl Manifest {
         crc32c::crc32c(&self.to_bytes())
     }
 
-    /// Whether the block was stored with this group.
-    #[must_use]
-    pub fn is_in(self, group: GroupTag) -> bool {
-        self.id.starts_with(&group)
-    }
-
     /// The number of parts.
     #[must_use]
     pub const fn parts(self) -> usize {

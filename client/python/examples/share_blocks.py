@@ -29,7 +29,7 @@ def compute(key: str) -> bytes:
 
 def first_engine(tokens: list[int]) -> None:
     keys = block_keys(tokens)
-    with BlockClient(namespace=NAMESPACE, key_format=2, budget=BUDGET) as blocks:
+    with BlockClient(namespace=NAMESPACE, budget=BUDGET) as blocks:
         # A block that already exists counts as stored.
         stored = blocks.store(keys, [compute(key) for key in keys]).wait()
     print(f"the first engine stored {sum(stored.ok)} blocks")
@@ -37,7 +37,7 @@ def first_engine(tokens: list[int]) -> None:
 
 def second_engine(tokens: list[int]) -> None:
     keys = block_keys(tokens)
-    with BlockClient(namespace=NAMESPACE, key_format=2, budget=BUDGET) as blocks:
+    with BlockClient(namespace=NAMESPACE, budget=BUDGET) as blocks:
         # The lookup locks its hits, so that eviction cannot take them before the load.
         found = blocks.lookup(keys).wait()
         # An engine can use a prompt only up to its first missing block.

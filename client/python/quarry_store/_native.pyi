@@ -247,7 +247,7 @@ class Reader:
 
 @final
 class BlockKey:
-    """A name that is already hashed, with the group of its block. `BlockClient.keys` returns it."""
+    """A name that is already hashed, with its own group if it has one. `BlockClient.keys` returns it."""
 
 @final
 class Blocks:
@@ -269,5 +269,5 @@ class Blocks:
 def connect(settings: Settings) -> Call[Client]: ...
 def open_log(filter: str) -> tuple[int, int]: ...
 def open_blocks(
-    settings: Settings, namespace: str, budget: float, lock_ttl: float, lease_hits: bool, group_in_keys: bool
+    settings: Settings, namespace: str, budget: float, lock_ttl: float, lease_hits: bool
 ) -> Call[Blocks]: ...

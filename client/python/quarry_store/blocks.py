@@ -4,7 +4,8 @@ A job reports misses instead of raising an error of the cluster or waiting for a
 buffer or a list of buffers in host memory, under a key of any length. The first store of a key wins.
 Pass the blocks of a prompt in their order: eviction then takes its tail before its head.
 
-Blocks that are stored with a `group`, such as a model's name, can be cleared together.
+Blocks that are stored with a `group`, such as a model's name, can be cleared together. The group is a part of a block's
+key, so its lookups and loads must name it too. The default is the group `""`.
 """
 
 import logging
@@ -146,8 +147,7 @@ class BlockClient:
     With `lease_hits`, a lookup is about twice as fast, but a block that vanishes in the next half second can be loaded
     for only 2 s. Turn it on for an engine that recomputes after a failed load.
 
-    With `key_format=2`, a block of under 4 MiB is one value, which makes lookups and stores faster. A key then contains
-    its group, so pass a group to `keys`. Clients share blocks only if they have the same format.
+    `key_format` has no effect, and accepts only 2.
     """
 
     def __init__(
@@ -158,16 +158,18 @@ class BlockClient:
         budget: float = 1.0,
         lock_ttl: float = 60.0,
         lease_hits: bool = False,
-        key_format: int = 1,
+        key_format: int = 2,
         **options: Unpack[Options],
     ) -> None:
-        if isinstance(key_format, bool) or key_format not in (1, 2):
-            raise ConfigurationError(f"the Quarry setting key_format must be 1 or 2, not {key_format!r}")
+        if key_format != 2:
+            raise ConfigurationError(
+                f"the Quarry setting key_format is {key_format!r}, but only format 2 is supported: remove the setting"
+            )
         logs.start()
         self.namespace: str = namespace
         """The namespace's name."""
         settings = resolve(cluster, **options)
-        self._native = _native.open_blocks(settings, namespace, budget, lock_ttl, lease_hits, key_format == 2).wait()
+        self._native = _native.open_blocks(settings, namespace, budget, lock_ttl, lease_hits).wait()
         self._errors = _ErrorLog()
         self._errors.record(self.outage)
         self._unused = UnusedHits()
@@ -226,7 +228,8 @@ class BlockClient:
     def keys(self, prefix: Key, names: Iterable[Key], *, group: Key | None = None) -> list[BlockKey]:
         """Returns the key of `prefix + name` for each name, which every call accepts without hashing it again.
 
-        The keys remember their `group`, so a job need not name it. All keys of one job must have the same group.
+        The keys remember their `group`, so a job need not name it. Without one, they act like plain names, which take
+        the group of their job. All keys of one job must have the same group.
         """
         return self._native.keys(prefix, key_list(names), group)
 
@@ -239,11 +242,17 @@ class BlockClient:
         return Job(self._native.lookup(key_list(keys), group), self._errors)
 
     def unlock(self, keys: Iterable[Key | BlockKey]) -> None:
-        """Undoes one lookup hit per key, without blocking. A load that already exists keeps its blocks."""
+        """Undoes one lookup hit per key, without blocking. A load that already exists keeps its blocks.
+
+        A plain name finds its lock in any group.
+        """
         self._native.unlock(key_list(keys))
 
     def touch(self, keys: Iterable[Key | BlockKey]) -> None:
-        """Counts blocks as used that the engine has found in its own memory. It neither blocks nor fails."""
+        """Counts blocks as used that the engine has found in its own memory. It neither blocks nor fails.
+
+        A plain name is touched in the group `""`, and in the last eight groups that this client's jobs have used.
+        """
         self._native.touch(key_list(keys))
 
     def load(self, keys: Iterable[Key | BlockKey], blocks: Iterable[Block], *, group: Key | None = None) -> Job:
@@ -255,10 +264,7 @@ class BlockClient:
         return Job(self._native.store(key_list(keys), list(map(_views, blocks)), group), self._errors)
 
     def clear(self, group: Key) -> None:
-        """Deletes the blocks of `group`, or raises an error. Locked blocks stay loadable, as `lookup` describes.
-
-        In key format 1, later jobs that name the group also miss the blocks that were stored without it.
-        """
+        """Deletes the blocks of `group`, or raises an error. Locked blocks stay loadable, as `lookup` describes."""
         self._native.clear(group).wait()
 
     def close(self) -> None:

@@ -6,7 +6,7 @@
 
 use crate::{
     arguments::{Settings, seconds},
-    block_keys::{BlockKey, GroupName, JobKeys, KeyFormat},
+    block_keys::{self, BlockKey, GroupName, JobKeys},
     call::Call,
     failure::Exception,
     loans::{Loans, Registry, check_disjoint},
@@ -28,16 +28,14 @@ pub(crate) fn open_blocks(
     budget: f64,
     lock_ttl: f64,
     lease_hits: bool,
-    group_in_keys: bool,
 ) -> PyResult<Call> {
     let (cluster, mut options) = settings.load()?.for_blocks(namespace);
     options.budget = seconds("budget", budget)?;
     options.lock_ttl = seconds("lock_ttl", lock_ttl)?;
     options.lease_hits = lease_hits;
-    let format = KeyFormat::new(group_in_keys);
     Call::new(None, async move {
         let client = BlockClient::connect(cluster, options).await?;
-        Ok(Blocks(ProcessLocal::new(Shared { client, registry: Arc::default(), format })))
+        Ok(Blocks(ProcessLocal::new(Shared { client, registry: Arc::default() })))
     })
 }
 
@@ -48,7 +46,6 @@ pub(crate) struct Blocks(ProcessLocal<Shared>);
 struct Shared {
     client: BlockClient,
     registry: Arc<Registry>,
-    format: KeyFormat,
 }
 
 impl Shared {
@@ -100,24 +97,23 @@ impl Blocks {
         names: Vec<Bound<'_, PyAny>>,
         group: Option<GroupName>,
     ) -> PyResult<Vec<BlockKey>> {
-        self.0.get()?.format.hash(prefix, &names, group)
+        self.0.get()?;
+        block_keys::hash(prefix, &names, group)
     }
 
     fn lookup(&self, keys: Vec<Bound<'_, PyAny>>, group: Option<GroupName>) -> PyResult<Call> {
-        let Shared { client, format, .. } = self.0.get()?.clone();
-        let JobKeys { keys, group } = format.job(&keys, group)?;
+        let client = self.0.get()?.client.clone();
+        let JobKeys { keys, group } = block_keys::of_job(&keys, group)?;
         Call::new(None, async move { Ok(Outcome::from(client.lookup(&keys, group).await)) })
     }
 
     fn unlock(&self, keys: Vec<Bound<'_, PyAny>>) -> PyResult<()> {
-        let Shared { client, format, .. } = self.0.get()?;
-        client.unlock(&format.keys(&keys)?);
+        self.0.get()?.client.unlock(&block_keys::of_any_group(&keys)?);
         Ok(())
     }
 
     fn touch(&self, keys: Vec<Bound<'_, PyAny>>) -> PyResult<()> {
-        let Shared { client, format, .. } = self.0.get()?;
-        client.touch(&format.keys(&keys)?);
+        self.0.get()?.client.touch(&block_keys::of_any_group(&keys)?);
         Ok(())
     }
 
@@ -128,7 +124,7 @@ impl Blocks {
         group: Option<GroupName>,
     ) -> PyResult<Call> {
         let shared = self.0.get()?.clone();
-        let JobKeys { keys, group } = shared.format.job(&keys, group)?;
+        let JobKeys { keys, group } = block_keys::of_job(&keys, group)?;
         let blocks = blocks(keys.len(), &buffers, Exported::writable)?;
         check_disjoint(blocks.iter().flatten())?;
         let load = shared.client.load(&keys, group);
@@ -150,7 +146,7 @@ impl Blocks {
         group: Option<GroupName>,
     ) -> PyResult<Call> {
         let shared = self.0.get()?.clone();
-        let JobKeys { keys, group } = shared.format.job(&keys, group)?;
+        let JobKeys { keys, group } = block_keys::of_job(&keys, group)?;
         let blocks = blocks(keys.len(), &buffers, Exported::readable)?;
         let loans = Loans::default();
         Call::lending(loans.clone(), None, async move {
@@ -184,7 +180,7 @@ impl Blocks {
     fn close(&self) -> PyResult<Call> {
         let shared = self.0.get().ok().cloned();
         Call::new(None, async move {
-            if let Some(Shared { client, registry, .. }) = shared {
+            if let Some(Shared { client, registry }) = shared {
                 client.close().await;
                 registry.clear();
             }

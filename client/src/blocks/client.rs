@@ -7,7 +7,9 @@ use super::{
     guard::Route,
     hit::Hit,
     link::{Connected, Link},
-    load, store,
+    load,
+    recent_groups::RecentGroups,
+    store,
 };
 use crate::{Buffer, Client, Cluster, Key};
 use bytes::Bytes;
@@ -23,6 +25,8 @@ const JOBS_MAX: usize = 1024;
 /// Stores KV-cache blocks in a namespace of class cache. Cloning is cheap; clones share everything.
 ///
 /// Pass the blocks of a prompt in their order: eviction then takes its tail before its head.
+///
+/// The `group` of a lookup, load or store applies to the keys of [`BlockKey::new`]. `None` stands for the group `""`.
 #[derive(Clone)]
 pub struct BlockClient(Arc<Shared>);
 
@@ -32,6 +36,7 @@ struct Shared {
     room: [Semaphore; 3],
     jobs: TaskTracker,
     stats: Mutex<BlockStats>,
+    groups: Mutex<RecentGroups>,
 }
 
 /// A load that has not started. It keeps the blocks that were locked when it was created.
@@ -40,7 +45,6 @@ pub struct Load {
     client: BlockClient,
     heads: Vec<Key>,
     locked: Vec<Option<Arc<Hit>>>,
-    group: Option<Group>,
 }
 
 impl BlockClient {
@@ -52,7 +56,13 @@ impl BlockClient {
         options.check()?;
         let link = Link::open(cluster, options).boxed().await?;
         let room = std::array::from_fn(|_| Semaphore::new(JOBS_MAX));
-        Ok(Self(Arc::new(Shared { link, room, jobs: TaskTracker::new(), stats: Mutex::default() })))
+        Ok(Self(Arc::new(Shared {
+            link,
+            room,
+            jobs: TaskTracker::new(),
+            stats: Mutex::default(),
+            groups: Mutex::default(),
+        })))
     }
 
     /// The connection, whose [`buffers`](Client::buffers) are the targets of loads.
@@ -68,47 +78,58 @@ impl BlockClient {
     ///
     /// If too much of the cache is locked, only the leading hits are reported, with [`BlockError::Limited`].
     pub fn lookup(&self, keys: &[BlockKey], group: Option<Group>) -> BoxFuture<'_, Outcome> {
-        let heads = heads(keys);
-        let job = self
-            .job(Route::Lookup, heads.len(), Vec::new(), move |it| async move { it.finder.lookup(heads, group).await });
+        let heads = self.job_heads(keys, group);
+        let job =
+            self.job(Route::Lookup, heads.len(), Vec::new(), move |it| async move { it.finder.lookup(heads).await });
         job.boxed()
     }
 
     /// Undoes one hit of a lookup per key. A lock that is never undone ends after [`BlockOptions::lock_ttl`].
+    ///
+    /// A key of [`BlockKey::new`] finds its lock in any group. If it has locks in several, all stay until its last unlock.
     pub fn unlock(&self, keys: &[BlockKey]) {
         if let Ok(connected) = self.0.link.get() {
             let mut locks = connected.finder.locks.lock();
-            keys.iter().for_each(|key| locks.unlock(&key.0));
+            keys.iter().for_each(|key| locks.unlock(key));
         }
     }
 
     /// Prepares to load blocks, locked or not. They may be unlocked as soon as this returns.
     pub fn load(&self, keys: &[BlockKey], group: Option<Group>) -> Load {
+        let heads = self.job_heads(keys, group);
         let connected = self.0.link.get().ok();
         let locks = connected.as_ref().map(|it| it.finder.locks.lock());
-        let locked = keys.iter().map(|key| locks.as_ref()?.get(&key.0)).collect();
-        Load { client: self.clone(), heads: heads(keys), locked, group }
+        let locked = heads.iter().map(|head| locks.as_ref()?.get(head)).collect();
+        Load { client: self.clone(), heads, locked }
     }
 
     /// Writes the blocks that do not exist. An existing block counts as stored, and as used.
     pub fn store(&self, blocks: Vec<(BlockKey, Vec<Bytes>)>, group: Option<Group>) -> BoxFuture<'_, Outcome> {
         let sizes = blocks.iter().map(|(_, buffers)| buffers.iter().map(Bytes::len).sum()).collect();
+        let heads = self.job_heads(blocks.iter().map(|(key, _)| key), group);
+        let blocks = Vec::from_iter(heads.into_iter().zip(blocks).map(|(head, (_, buffers))| (head, buffers)));
         let job = self.job(Route::Store, blocks.len(), sizes, move |it| async move {
-            store::store(&it.guard, &it.index, &it.uses, blocks, group).await
+            store::store(&it.guard, &it.index, &it.uses, blocks).await
         });
         job.boxed()
     }
 
     /// Counts blocks as used, for an engine that has found them in its own memory. This happens in the background, and
     /// is skipped under overload.
+    ///
+    /// A key of [`BlockKey::new`] is touched in the group `""`, and in the last eight groups that this client's jobs have used.
     pub fn touch(&self, keys: &[BlockKey]) {
-        if let Ok(connected) = self.0.link.get() {
-            connected.uses.touch(heads(keys));
+        let Ok(connected) = self.0.link.get() else { return };
+        connected.uses.touch(keys.iter().map(|key| key.head.clone()).collect());
+        if keys.iter().any(|key| key.is_plain) {
+            for group in self.0.groups.lock().iter() {
+                let plain = keys.iter().filter(|key| key.is_plain);
+                connected.uses.touch(plain.map(|key| key.head_in(Some(group))).collect());
+            }
         }
     }
 
-    /// Deletes the blocks of `group`. Locked blocks [stay loadable](Self::lookup). Afterwards, jobs that name the
-    /// group also miss the blocks that were stored without it.
+    /// Deletes the blocks of `group`. Locked blocks [stay loadable](Self::lookup).
     ///
     /// # Errors
     /// Unlike a job, this call reports its failure. Each of its steps has the client's timeout.
@@ -140,6 +161,15 @@ impl BlockClient {
         self.0.link.close(self.0.jobs.wait()).await;
     }
 
+    /// The head keys of a job that names `group`. Remembers the job's group for later touches.
+    fn job_heads<'a>(&self, keys: impl IntoIterator<Item = &'a BlockKey>, group: Option<Group>) -> Vec<Key> {
+        let heads = Vec::from_iter(keys.into_iter().map(|key| key.head_in(group)));
+        if let Some(first) = heads.first() {
+            self.0.groups.lock().record(Group::of(first));
+        }
+        heads
+    }
+
     /// Runs `work` if the client is connected and has room, and otherwise misses all `blocks`.
     async fn job<F: Future<Output = Outcome>>(
         &self,
@@ -148,7 +178,7 @@ impl BlockClient {
         sizes: Vec<usize>,
         work: impl FnOnce(Arc<Connected>) -> F,
     ) -> Outcome {
-        let Shared { link, room, jobs, stats } = &*self.0;
+        let Shared { link, room, jobs, stats, .. } = &*self.0;
         let _running = jobs.token();
         let began = Instant::now();
         let room = room[route as usize].try_acquire().map_err(|_| BlockError::TooManyJobs { limit: JOBS_MAX });
@@ -164,24 +194,20 @@ impl BlockClient {
 impl Load {
     /// Reads each block into buffers of the sizes that it was stored from, and returns them.
     pub fn read_into(self, buffers: Vec<Vec<Buffer>>) -> BoxFuture<'static, (Vec<Vec<Buffer>>, Outcome)> {
-        let Self { client, heads, locked, group } = self;
+        let Self { client, heads, locked } = self;
         let sizes = buffers.iter().map(|block| block.iter().map(Buffer::len).sum()).collect();
         let blocks = heads.len();
         let job = async move {
             let mut targets = load::Targets::new(buffers);
             let borrowed = &mut targets;
             let work = move |it: Arc<Connected>| async move {
-                load::load(&it.guard, &it.finder, heads, locked, borrowed, group).await
+                load::load(&it.guard, &it.finder, heads, locked, borrowed).await
             };
             let outcome = client.job(Route::Load, blocks, sizes, work).await;
             (targets.into_buffers(), outcome)
         };
         job.boxed()
     }
-}
-
-fn heads(keys: &[BlockKey]) -> Vec<Key> {
-    keys.iter().map(|key| key.0.clone()).collect()
 }
 
 impl fmt::Debug for BlockClient {

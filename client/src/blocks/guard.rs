@@ -255,7 +255,7 @@ async fn probe_lookup(namespace: Namespace, keys: Vec<Key>) -> Result<(), BlockE
 
 async fn probe_store(client: Client, namespace: Namespace) -> Result<(), BlockError> {
     let began = Instant::now();
-    let put = namespace.put_with(BlockKey::new(b"\0probe").0, "probe", PutMode::Replace).await;
+    let put = namespace.put_with(BlockKey::new(b"\0probe").head, "probe", PutMode::Replace).await;
     put.map(drop).map_err(|error| put_failure(&client, began, error))
 }
 

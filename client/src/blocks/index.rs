@@ -48,8 +48,8 @@ pub(super) enum Access {
     PinHeads,
     /// Pins all values.
     PinParts,
-    /// Like `PinHeads`, but the leader may lease all values, and add the parts of this group's manifests.
-    LeaseHeads(Option<Group>),
+    /// Like `PinHeads`, but the leader may lease all values, and add the parts of manifests.
+    LeaseHeads,
     /// Like `PinParts`, but the leader may lease them.
     LeaseParts,
     /// Leases them for a caller that reads only manifests.
@@ -64,11 +64,12 @@ impl Access {
     }
 
     const fn leases_hits(self) -> bool {
-        matches!(self, Self::LeaseHeads(_) | Self::LeaseParts)
+        matches!(self, Self::LeaseHeads | Self::LeaseParts)
     }
 
-    const fn group(self) -> Option<Group> {
-        if let Self::LeaseHeads(group) = self { group } else { None }
+    /// The group whose manifests the leader derives. A request names only one, so those of others need a second call.
+    fn group(self, keys: &[Key]) -> Option<Group> {
+        keys.first().filter(|_| self == Self::LeaseHeads).map(Group::of)
     }
 }
 
@@ -166,7 +167,7 @@ impl Index {
         let session = self.session();
         let lease = match access {
             Access::Touch => Duration::ZERO,
-            Access::LeaseHeads(_) | Access::LeaseParts => HIT_LEASE,
+            Access::LeaseHeads | Access::LeaseParts => HIT_LEASE,
             Access::PinHeads | Access::PinParts | Access::Inspect => session.options.lease,
         };
         v1::LookupRequest {
@@ -190,7 +191,7 @@ impl Index {
             were_loading: 0,
             lease_hits: access.leases_hits(),
             accepts_runs: access.leases_hits(),
-            group_tag: access.group().map(|group| Bytes::copy_from_slice(&group.tag())).unwrap_or_default(),
+            group_tag: access.group(keys).map(|group| Bytes::copy_from_slice(&group.tag())).unwrap_or_default(),
         }
     }
 
@@ -242,7 +243,7 @@ impl Index {
                 continue;
             }
             if reply.hits_leased && access.leases_hits() {
-                let keys = older::with_part_keys(own_keys(), &leased.items, access.group());
+                let keys = older::with_part_keys(own_keys(), &leased.items, access.group(keys));
                 parts.push(Described { shard, sent, ms: HIT_LEASE_MS, keys, reply: leased });
                 holds.push(Hold::Lease);
             } else {
@@ -252,7 +253,7 @@ impl Index {
 
         let mut pin = Pin::described(self.namespace.shared(), namespace, parts);
         let mut added = AddedParts::default();
-        match unpack(&session.control, namespace, keys, access.group(), packed, deadline).await {
+        match unpack(&session.control, namespace, keys, access.group(keys), packed, deadline).await {
             Ok(unpacked) => (pin.runs, added) = unpacked,
             Err(error) => failure = failure.or(Some(error)),
         }

@@ -1,8 +1,7 @@
 //! Finds out which blocks of a store job need to be written. `store.rs` writes them.
 
 use super::{
-    BlockError, Group,
-    clear::accepts,
+    BlockError,
     guard::{Guard, Route},
     heads::{self, Head},
     index::{Access, Index},
@@ -28,7 +27,6 @@ pub(super) async fn inspect(
     index: &Index,
     keys: &[Key],
     counts: &[usize],
-    group: Option<Group>,
 ) -> Result<Vec<Need>, BlockError> {
     let mut needs = Vec::with_capacity(keys.len());
     let mut later: usize = counts.iter().sum();
@@ -38,32 +36,24 @@ pub(super) async fn inspect(
         let values: usize = counts[first..end].iter().sum();
         later -= values;
 
-        let step = Box::pin(inspect_piece(guard, index, &keys[first..end], later, group));
+        let step = Box::pin(inspect_piece(guard, index, &keys[first..end], later));
         needs.extend(guard.run(Route::Store, &guard.inspections, values, step).await??);
     }
     Ok(needs)
 }
 
 /// Finds the blocks that need to be written, and counts the others as used. A block is unusable if it has lost a part or
-/// needs a silent node, or if its group was cleared.
-async fn inspect_piece(
-    guard: &Guard,
-    index: &Index,
-    keys: &[Key],
-    later: usize,
-    group: Option<Group>,
-) -> Result<Vec<Need>, BlockError> {
+/// needs a silent node.
+async fn inspect_piece(guard: &Guard, index: &Index, keys: &[Key], later: usize) -> Result<Vec<Need>, BlockError> {
     let values = index.find(keys, later, Access::Inspect).await.map_err(|error| guard.report(keys, error))?.values;
     let heads = heads::read(&index.namespace, keys, values, |it| guard.is_reachable(it)).await;
     let mut needs = Vec::with_capacity(keys.len());
     let mut found = Vec::new();
-    let mut blocks = Vec::new();
     for (key, head) in keys.iter().zip(heads) {
         let need = match head {
             Head::Absent => Need::Vacant { mode: PutMode::Create, old: None },
             Head::Block(version, manifest) => {
-                found.push((needs.len(), version));
-                blocks.push((key, manifest));
+                found.push((needs.len(), version, manifest));
                 Need::Complete(manifest)
             }
             Head::Unusable(version) => vacant(version, None),
@@ -74,14 +64,13 @@ async fn inspect_piece(
         };
         needs.push(need);
     }
-    let accepted = accepts(&index.namespace, group, &blocks).await.map_err(|error| guard.report(keys, error))?;
-    let parts: Vec<Key> = blocks.iter().filter_map(|(_, manifest)| *manifest).flat_map(Manifest::part_keys).collect();
+    let parts: Vec<Key> = found.iter().filter_map(|(_, _, manifest)| *manifest).flat_map(Manifest::part_keys).collect();
     let parts = index.find(&parts, later, Access::Inspect).await.map_err(|error| guard.report(keys, error))?.values;
     let mut parts = parts.iter();
     let is_missing = |part: &&Resolved| !matches!(part, Ok(Some(it)) if guard.is_reachable(it));
-    for (((at, version), (_, manifest)), is_accepted) in found.into_iter().zip(blocks).zip(accepted) {
+    for (at, version, manifest) in found {
         let missing = parts.by_ref().take(manifest.map_or(0, Manifest::parts)).filter(is_missing).count();
-        if !is_accepted || missing > 0 {
+        if missing > 0 {
             needs[at] = vacant(version, manifest);
         }
     }

@@ -1,75 +1,76 @@
 //! The keys of blocks, and their groups.
 //!
 //! ```text
-//! hash        = first 16 bytes of SHA-256(the engine's name of the block), in hex
-//! tag         = first 6 bytes of SHA-256(the group's name), in hex
-//! plain key   = "kv1/" ‖ hash
-//! grouped key = "kv1/" ‖ tag ‖ hash
-//! marker      = "kv1/cleared/" ‖ tag
+//! hash     = first 16 bytes of SHA-256(the engine's name of the block), in hex
+//! tag      = first 6 bytes of SHA-256(the group's name), in hex
+//! head key = "kv1/" ‖ tag ‖ hash
 //! ```
 //!
-//! The keys of a group's parts also begin with its tag, so one listing finds all that `clear.rs` must delete. Clients
-//! before release 0.4.0 know only plain keys, but clear the same prefix.
+//! The keys of a group's parts also begin with its tag, so one listing finds all that `clear.rs` must delete.
 
 use crate::Key;
-use quarry_wire::{limits::GROUP_MARKER_PREFIX, manifest::GroupTag};
+use quarry_wire::manifest::GroupTag;
 use sha2::{Digest as _, Sha256};
 
 const START: &[u8] = b"kv1/";
 const HASH_BYTES: usize = 16;
 /// The length of the prefix that all keys of a group share.
 const GROUP_PREFIX_BYTES: usize = START.len() + 2 * size_of::<GroupTag>();
-const GROUPED_KEY_BYTES: usize = GROUP_PREFIX_BYTES + 2 * HASH_BYTES;
+const HEAD_BYTES: usize = GROUP_PREFIX_BYTES + 2 * HASH_BYTES;
 
-/// The key of a block. It is a hash of the engine's key, which may have any length.
+/// The end of a head key, which is equal for one name in all groups.
+pub(super) type NameHash = [u8; 2 * HASH_BYTES];
+
+/// The key of a block: its group and a hash of the engine's name for it, which may have any length.
+///
+/// A load of a [whole](super::WHOLE_BYTES) block checks only the total size of its buffers, so the name should determine
+/// their sizes.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub struct BlockKey(pub(super) Key);
+pub struct BlockKey {
+    pub(super) head: Key,
+    /// Whether the key has no group of its own. `head` is then that of the default group.
+    pub(super) is_plain: bool,
+}
 
 impl BlockKey {
-    /// The block that the engine calls `name`.
+    /// The block that the engine calls `name`, in the group `""`. A job that names a group uses that one instead.
     pub fn new(name: impl AsRef<[u8]>) -> Self {
         Self::of_digest(None, &Sha256::digest(name))
     }
 
-    /// The block that the engine calls `name` within `group`. It is another block than that of [`Self::new`], and belongs
-    /// to `group` whichever group a job names.
-    ///
-    /// Under such a key, a block of under [`WHOLE_BYTES`](super::WHOLE_BYTES) is stored as one value, which makes its
-    /// jobs faster. A load then checks only the total size of its buffers, so `name` should determine their sizes.
+    /// The block that the engine calls `name` within `group`, whichever group a job names.
     pub fn in_group(group: Group, name: impl AsRef<[u8]>) -> Self {
         Self::of_digest(Some(group), &Sha256::digest(name))
     }
 
     fn of_digest(group: Option<Group>, digest: &[u8]) -> Self {
-        let hash = &digest[..HASH_BYTES];
-        match group {
-            Some(Group(tag)) => Self(hex_key(&[&tag, hash])),
-            None => Self(hex_key(&[hash])),
-        }
+        Self { head: hex_key(&[&group.unwrap_or_default().0, &digest[..HASH_BYTES]]), is_plain: group.is_none() }
     }
 
     /// The key of the value that exists once the block is complete. A router can ask for it with
     /// [`exists_many`](crate::Namespace::exists_many), which neither locks the block nor counts as a use.
+    ///
+    /// For a block in another group than `""`, make the key with [`Self::in_group`].
     #[must_use]
     pub const fn head(&self) -> &Key {
-        &self.0
+        &self.head
     }
 
-    /// The group that the key carries.
-    pub(super) fn group(&self) -> Option<Group> {
-        if !carries_group(&self.0) {
-            return None;
-        }
-        let mut tag = GroupTag::default();
-        let digits = &self.0.as_bytes()[START.len()..GROUP_PREFIX_BYTES];
-        hex::decode_to_slice(digits, &mut tag).expect("a grouped key has its tag in hex");
-        Some(Group(tag))
+    /// The head key in a job that names `group`.
+    pub(super) fn head_in(&self, group: Option<Group>) -> Key {
+        let Some(group) = group.filter(|group| self.is_plain && *group != Group::default()) else {
+            return self.head.clone();
+        };
+        let mut text = [0; HEAD_BYTES];
+        text.copy_from_slice(self.head.as_bytes());
+        hex::encode_to_slice(group.0, &mut text[START.len()..GROUP_PREFIX_BYTES]).expect("each byte has two digits");
+        Key::new(&text[..]).expect("the key has under 50 bytes")
     }
 }
 
-/// Whether the [head](BlockKey::head) of a block is a grouped key.
-pub(super) fn carries_group(head: &Key) -> bool {
-    head.as_bytes().len() == GROUPED_KEY_BYTES
+/// The hash of the name in a [head](BlockKey::head) key.
+pub(super) fn name_hash(head: &Key) -> &NameHash {
+    head.as_bytes().last_chunk().expect("a head key ends with a hash")
 }
 
 /// Makes the keys of names with a common start, which it hashes only once.
@@ -91,34 +92,44 @@ impl KeyPrefix {
     }
 }
 
-/// Blocks that are cleared together, such as those of one model.
+/// Blocks that are cleared together, such as those of one model. The default is the group `""`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Group(GroupTag);
 
 impl Group {
-    /// The group with this name. Only [`BlockKey::in_group`] makes it a part of a block's key.
+    /// The group with this name.
     pub fn new(name: impl AsRef<[u8]>) -> Self {
         Self(*Sha256::digest(name).first_chunk().expect("a digest is longer than a tag"))
+    }
+
+    /// The group in a [head](BlockKey::head) key.
+    pub(super) fn of(head: &Key) -> Self {
+        let mut tag = GroupTag::default();
+        let digits = &head.as_bytes()[START.len()..GROUP_PREFIX_BYTES];
+        hex::decode_to_slice(digits, &mut tag).expect("a head key has its tag in hex");
+        Self(tag)
     }
 
     pub(super) const fn tag(self) -> GroupTag {
         self.0
     }
 
-    /// The start of its grouped keys, and of the keys of its parts.
+    /// The start of its head keys, and of the keys of its parts.
     pub(super) fn prefix(self) -> Key {
         hex_key(&[&self.0])
     }
+}
 
-    /// The key that exists once the group has been cleared.
-    pub(super) fn marker_key(self) -> Key {
-        Key::new(format!("{GROUP_MARKER_PREFIX}{}", hex::encode(self.0))).expect("the key has 24 bytes")
+impl Default for Group {
+    fn default() -> Self {
+        // The tag of the empty name. A lookup makes thousands of keys, and would otherwise hash it for each.
+        Self([0xe3, 0xb0, 0xc4, 0x42, 0x98, 0xfc])
     }
 }
 
 /// [`START`], followed by `fields` in hex. The text is built on the stack, because a lookup makes thousands of keys.
 fn hex_key(fields: &[&[u8]]) -> Key {
-    let mut text = [0; GROUPED_KEY_BYTES];
+    let mut text = [0; HEAD_BYTES];
     text[..START.len()].copy_from_slice(START);
     let mut end = START.len();
     for field in fields {
@@ -135,12 +146,20 @@ mod tests {
 
     #[test]
     fn the_keys_of_blocks_never_change() {
-        let group = Group::new("");
-        let (plain, grouped) = (BlockKey::new("abc"), BlockKey::in_group(group, "abc"));
-        assert_eq!(plain.head().as_bytes(), b"kv1/ba7816bf8f01cfea414140de5dae2223");
-        assert_eq!(grouped.head().as_bytes(), b"kv1/e3b0c44298fcba7816bf8f01cfea414140de5dae2223");
-        assert_eq!(group.prefix().as_bytes(), b"kv1/e3b0c44298fc");
-        assert_eq!((plain.group(), grouped.group()), (None, Some(group)));
+        let (plain, grouped) = (BlockKey::new("abc"), BlockKey::in_group(Group::new("abc"), "abc"));
+        assert_eq!(plain.head().as_bytes(), b"kv1/e3b0c44298fcba7816bf8f01cfea414140de5dae2223");
+        assert_eq!(grouped.head().as_bytes(), b"kv1/ba7816bf8f01ba7816bf8f01cfea414140de5dae2223");
+        assert_eq!(Group::new("").prefix().as_bytes(), b"kv1/e3b0c44298fc");
+        assert_eq!([&plain, &grouped].map(|key| Group::of(key.head())), ["", "abc"].map(Group::new));
+    }
+
+    #[test]
+    fn only_a_key_without_a_group_takes_that_of_its_job() {
+        let (own, other) = (Group::new("own"), Group::new("other"));
+        let head = |group| BlockKey::in_group(group, "abc").head;
+        assert_eq!(BlockKey::new("abc").head_in(None), head(Group::new("")));
+        assert_eq!(BlockKey::new("abc").head_in(Some(other)), head(other));
+        assert_eq!(BlockKey::in_group(own, "abc").head_in(Some(other)), head(own));
     }
 
     #[test]

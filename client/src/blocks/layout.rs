@@ -6,7 +6,7 @@
 //!
 //! Writers may choose differently for one key. A reader tells a manifest from a whole block by its length.
 
-use super::{BlockError, BlockKey, Group};
+use super::{BlockError, Group};
 use crate::{Key, PutItem, PutMode, Version, write::Put};
 use bytes::Bytes;
 use quarry_wire::{
@@ -17,8 +17,7 @@ use quarry_wire::{
 /// Larger buffers are stored in parts of this size. Larger parts would leave much of an extent unused: one of 64 MiB
 /// holds a single value of 32 MiB and its header.
 pub const PART_BYTES: usize = 2 << 20;
-/// Below this size, a block whose key [carries its group](BlockKey::in_group) is stored as one value. The limit is lower in
-/// regions of under 1 GiB, and on congested links.
+/// Below this size, a block is stored as one value. The limit is lower in regions of under 1 GiB, and on congested links.
 pub const WHOLE_BYTES: usize = 4 << 20;
 /// Buffers are joined below this fraction of an extent, which bounds the space that is left over at its end. The fraction
 /// itself is a common size, and the worst: with their headers, only 15 such values fit.
@@ -54,34 +53,27 @@ pub(super) struct Values {
 }
 
 impl Values {
-    /// `version` must be used for no other block. `job_group` applies only to a plain key.
+    /// `version` must be used for no other block.
     pub(super) fn new(
-        key: BlockKey,
+        key: Key,
         version: Version,
         buffers: Vec<Bytes>,
-        job_group: Option<Group>,
         whole_bytes_limit: usize,
     ) -> Result<Self, BlockError> {
         check_block(buffers.iter().map(Bytes::len))?;
         let bytes: usize = buffers.iter().map(Bytes::len).sum();
         let count: usize = buffers.iter().map(|buffer| buffer.len().div_ceil(PART_BYTES)).sum();
-        let own_group = key.group();
-        let may_be_whole = match own_group {
-            Some(_) => count == 1 || bytes < whole_bytes_limit,
-            // A clear cannot list plain keys. And clients before release 0.4.0 would find joined buffers, but could
-            // neither load nor replace them.
-            None => count == 1 && job_group.is_none(),
-        };
+        let may_be_whole = count == 1 || bytes < whole_bytes_limit;
         if may_be_whole && bytes as u64 != MANIFEST_BYTES {
-            let head = Put { key: key.0, payload: buffers.into_iter().collect(), mode: PutMode::Create, version };
+            let head = Put { key, payload: buffers.into_iter().collect(), mode: PutMode::Create, version };
             return Ok(Self { head, manifest: None, parts: Vec::new() });
         }
 
-        let tag = own_group.or(job_group).map(Group::tag);
-        let manifest = Manifest::new(&key.0, version, tag, count.try_into().expect("the parts were counted"));
+        let tag = Some(Group::of(&key).tag());
+        let manifest = Manifest::new(&key, version, tag, count.try_into().expect("the parts were counted"));
         let parts = buffers.iter().flat_map(|buffer| buffer.chunks(PART_BYTES).map(|part| buffer.slice_ref(part)));
         let parts = manifest.part_keys().zip(parts).map(|(key, bytes)| PutItem::create(key, bytes)).collect();
-        Ok(Self { head: Put::new(PutItem::create(key.0, manifest.encode()), version), manifest: Some(manifest), parts })
+        Ok(Self { head: Put::new(PutItem::create(key, manifest.encode()), version), manifest: Some(manifest), parts })
     }
 
     /// The key and the length of each value.
@@ -93,43 +85,39 @@ impl Values {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::blocks::BlockKey;
 
-    fn values(key: BlockKey, lengths: &[usize], group: Option<Group>) -> Result<Values, BlockError> {
+    fn head() -> Key {
+        BlockKey::in_group(Group::new("abc"), "block").head
+    }
+
+    fn values(lengths: &[usize], whole_bytes_limit: usize) -> Result<Values, BlockError> {
         let buffers = lengths.iter().map(|it| vec![0; *it].into()).collect();
-        Values::new(key, Version::default(), buffers, group, WHOLE_BYTES)
+        Values::new(head(), Version::default(), buffers, whole_bytes_limit)
     }
 
     #[test]
     fn the_stored_layout_never_changes() {
-        let block = values(BlockKey::new("abc"), &[PART_BYTES + 1, 0, 5], Some(Group::new("abc"))).unwrap();
+        let block = values(&[PART_BYTES + 1, 0, 5], PART_BYTES).unwrap();
         let manifest = block.head.payload.buffers().next().unwrap();
         assert_eq!((&manifest[..6], &manifest[16..]), (&b"\xba\x78\x16\xbf\x8f\x01"[..], &b"\x03\0\0\0KVM"[..]));
         let named = Vec::from_iter(Manifest::decode(manifest).unwrap().part_keys());
         assert_eq!(named[2].as_bytes(), format!("kv1/{}/2", hex::encode(&manifest[..16])).as_bytes());
         let written = Vec::from_iter(block.lengths());
-        assert_eq!(
-            written,
-            [(&named[0], PART_BYTES), (&named[1], 1), (&named[2], 5), (BlockKey::new("abc").head(), 23)]
-        );
+        assert_eq!(written, [(&named[0], PART_BYTES), (&named[1], 1), (&named[2], 5), (&head(), 23)]);
     }
 
     #[test]
-    fn a_plain_key_holds_only_a_single_part_that_no_manifest_resembles() {
-        let plain = |lengths: &[usize], group| values(BlockKey::new("abc"), lengths, group);
-        let has_manifest = |lengths: &[usize]| plain(lengths, None).unwrap().manifest.is_some();
-        assert_eq!([&[22][..], &[PART_BYTES], &[23], &[1, 1]].map(has_manifest), [false, false, true, true]);
-        assert!(plain(&[22], Some(Group::new("model"))).unwrap().manifest.is_some());
-        assert!(plain(&[0], None).is_err() && plain(&[1; 4_097], None).is_err());
+    fn a_block_is_whole_below_the_limit_or_with_one_part_unless_it_resembles_a_manifest() {
+        let is_whole = |lengths: &[usize]| values(lengths, WHOLE_BYTES).unwrap().manifest.is_none();
+        assert_eq!([&[22][..], &[23, 0, 1], &[WHOLE_BYTES - 1], &[1_000; 4_096]].map(is_whole), [true; 4]);
+        assert_eq!([&[23][..], &[20, 3], &[WHOLE_BYTES]].map(is_whole), [false; 3]);
+        assert!(values(&[PART_BYTES], 0).unwrap().manifest.is_none());
     }
 
     #[test]
-    fn a_grouped_key_holds_less_than_4_mib_and_gives_its_group_to_the_parts_of_other_blocks() {
-        let (own, other) = (Group::new("own"), Some(Group::new("other")));
-        let manifest = |lengths: &[usize]| values(BlockKey::in_group(own, "abc"), lengths, other).unwrap().manifest;
-        assert_eq!([&[22][..], &[23, 0, 1], &[WHOLE_BYTES - 1], &[1_000; 4_096]].map(manifest), [None; 4]);
-        for lengths in [&[23][..], &[20, 3], &[WHOLE_BYTES]] {
-            assert!(manifest(lengths).unwrap().is_in(own.tag()));
-        }
+    fn a_block_without_bytes_or_with_too_many_parts_is_refused() {
+        assert!(values(&[0], WHOLE_BYTES).is_err() && values(&[1; 4_097], WHOLE_BYTES).is_err());
     }
 
     #[test]

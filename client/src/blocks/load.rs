@@ -8,7 +8,6 @@ use super::{
     guard::{Guard, Route, Transferred, slices},
     hit::Hit,
     index::Index,
-    key::{Group, carries_group},
     late_pins,
     layout::PART_BYTES,
     lookup::Finder,
@@ -87,7 +86,6 @@ pub(super) async fn load(
     heads: Vec<Key>,
     locked: Vec<Option<Arc<Hit>>>,
     targets: &mut Targets,
-    group: Option<Group>,
 ) -> Outcome {
     let mut outcome = Outcome::misses(heads.len());
     if heads.len() != targets.buffers.len() {
@@ -97,7 +95,7 @@ pub(super) async fn load(
     }
     let unlocked: Vec<Key> =
         heads.into_iter().zip(&locked).filter(|(_, it)| it.is_none()).map(|(head, _)| head).collect();
-    let mut found = finder.find_unlocked(&unlocked, group, &mut outcome).await.into_iter();
+    let mut found = finder.find_unlocked(&unlocked, &mut outcome).await.into_iter();
     let mut parts = Vec::new();
     for (block, (buffers, locked)) in targets.buffers.iter().zip(locked).enumerate() {
         let Some(hit) = locked.or_else(|| found.next().flatten()) else { continue };
@@ -132,10 +130,9 @@ pub(super) async fn load(
     outcome
 }
 
-/// Assigns the `buffers` of a block to the parts of its `hit`. Only a grouped key can hold several buffers in one value.
+/// Assigns the `buffers` of a block to the parts of its `hit`. A whole block has one part for all of them.
 fn parts_of(block: usize, buffers: &[Option<Buffer>], hit: &Arc<Hit>) -> impl Iterator<Item = Part> + Clone {
-    let is_joined = hit.manifest.is_none() && carries_group(&hit.parts[0]);
-    let per_part = if is_joined { buffers.len().max(1) } else { 1 };
+    let per_part = if hit.manifest.is_none() { buffers.len().max(1) } else { 1 };
     buffers.chunks(per_part).enumerate().map(move |(number, own)| Part {
         block,
         number,

@@ -1,28 +1,52 @@
 //! The blocks that lookups have reported and that the engine has not unlocked yet.
 //!
 //! `lookup.rs` locks each hit here, and a block load takes it from here. A lock that the engine forgets expires.
+//!
+//! An unlock names no group, so locks are indexed by the block's name. If a key without a group matches locks in several
+//! groups, none of them ends early: all stay until the name has had as many unlocks as lookups.
 
-use super::{hit::Hit, keeper::Kept};
+use super::{
+    hit::Hit,
+    keeper::Kept,
+    key::{BlockKey, NameHash, name_hash},
+};
 use crate::Key;
-use std::{collections::HashMap, sync::Arc};
+use std::{collections::HashMap, mem, sync::Arc};
 use tokio::time::Instant;
 
+/// Locks by name. A pin is released when its last lock and its last load have ended.
+#[derive(Default)]
+pub(super) struct Locks(HashMap<NameHash, Name>);
+
+/// The locks of one name.
+#[derive(Default)]
+struct Name {
+    /// One per group.
+    locks: Vec<Lock>,
+    /// The unlocks that may belong to any of `locks`. Invariant: fewer than the sum of their counts.
+    unassigned: usize,
+}
+
 struct Lock {
+    head: Key,
     block: Arc<Hit>,
     /// Lookups minus unlocks.
     count: usize,
     expires: Instant,
 }
 
-/// Locks by head key. A pin is released when its last lock and its last load have ended.
-#[derive(Default)]
-pub(super) struct Locks(HashMap<Key, Lock>);
-
 impl Locks {
     /// Locks `hit`, and returns the hit that the lock holds now. A new hit replaces the old one, unless it only leases
     /// the same block. The old hit then stays, because earlier lookups may rely on its pin.
     pub(super) fn lock(&mut self, head: Key, hit: Arc<Hit>, times: usize, expires: Instant) -> &Arc<Hit> {
-        let lock = self.0.entry(head).or_insert_with(|| Lock { block: Arc::clone(&hit), count: 0, expires });
+        let locks = &mut self.0.entry(*name_hash(&head)).or_default().locks;
+        let index = locks.iter().position(|lock| lock.head == head).unwrap_or_else(|| {
+            // Nearly every name has one lock, and a plain push would make room for four.
+            locks.reserve_exact(1);
+            locks.push(Lock { head, block: Arc::clone(&hit), count: 0, expires });
+            locks.len() - 1
+        });
+        let lock = &mut locks[index];
         if lock.count > 0 && hit.is_leased() && lock.block.is_same(&hit) {
             lock.block.absorb(&hit);
         } else {
@@ -36,34 +60,45 @@ impl Locks {
     /// Whether `head` is locked with a pin that cannot serve `hit`: the block has been moved or stored again, or the
     /// pin's renewals have failed, so that it ends before the lease.
     pub(super) fn has_other_pin(&self, head: &Key, hit: &Hit) -> bool {
-        let Some(Lock { block, .. }) = self.0.get(head) else { return false };
+        let Some(Lock { block, .. }) = self.find(head) else { return false };
         !block.is_leased() && (block.kept().end() < hit.kept().end() || !block.is_same(hit))
     }
 
-    pub(super) fn unlock(&mut self, head: &Key) {
-        match self.0.get_mut(head) {
-            Some(lock) if lock.count > 1 => lock.count -= 1,
-            _ => drop(self.0.remove(head)),
+    pub(super) fn unlock(&mut self, key: &BlockKey) {
+        let Some(name) = self.0.get_mut(name_hash(&key.head)) else { return };
+        if key.is_plain {
+            name.unassigned += 1;
+        } else if let Some(lock) = name.locks.iter_mut().find(|lock| lock.head == key.head) {
+            lock.count -= 1;
+        }
+        if !name.settle() {
+            self.0.remove(name_hash(&key.head));
         }
     }
 
     pub(super) fn get(&self, head: &Key) -> Option<Arc<Hit>> {
-        self.0.get(head).map(|lock| Arc::clone(&lock.block))
+        self.find(head).map(|lock| Arc::clone(&lock.block))
     }
 
     pub(super) fn len(&self) -> usize {
-        self.0.len()
+        self.0.values().map(|name| name.locks.len()).sum()
     }
 
     pub(super) fn expire(&mut self, now: Instant) {
-        self.0.retain(|_, lock| now < lock.expires);
+        self.0.retain(|_, name| {
+            for lock in name.locks.iter_mut().filter(|lock| lock.expires <= now) {
+                // The unassigned unlocks may have been this lock's, so they must not end another.
+                name.unassigned = name.unassigned.saturating_sub(mem::take(&mut lock.count));
+            }
+            name.settle()
+        });
     }
 
     /// The locked parts of each pin that has fewer than `parts_min` of them. `lookup.rs` merges such pins, because an
     /// older cluster allows a client only a few.
     pub(super) fn sparse_pins(&self, parts_min: usize) -> Vec<Vec<Key>> {
         let mut by_pin: HashMap<_, Vec<&Key>> = HashMap::new();
-        for Lock { block, .. } in self.0.values() {
+        for Lock { block, .. } in self.all() {
             by_pin.entry(Arc::as_ptr(&block.kept())).or_default().extend(block.parts.iter().take(parts_min));
         }
         by_pin
@@ -75,8 +110,27 @@ impl Locks {
 
     /// Moves a block to `pin` if `pin` holds all its parts, in the same versions as the block's current pin.
     pub(super) fn move_to(&self, pin: &Arc<Kept>) {
-        for lock in self.0.values() {
+        for lock in self.all() {
             lock.block.adopt(pin);
         }
+    }
+
+    fn find(&self, head: &Key) -> Option<&Lock> {
+        self.0.get(name_hash(head))?.locks.iter().find(|lock| lock.head == *head)
+    }
+
+    fn all(&self) -> impl Iterator<Item = &Lock> {
+        self.0.values().flat_map(|name| &name.locks)
+    }
+}
+
+impl Name {
+    /// Removes the locks that have ended, and assigns all unlocks to a sole lock. Returns whether the name is still locked.
+    fn settle(&mut self) -> bool {
+        self.locks.retain(|lock| lock.count > 0);
+        if let [only] = &mut self.locks[..] {
+            only.count = only.count.saturating_sub(mem::take(&mut self.unassigned));
+        }
+        self.locks.iter().map(|lock| lock.count).sum::<usize>() > self.unassigned
     }
 }

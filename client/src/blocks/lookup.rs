@@ -11,7 +11,6 @@ use super::{
     guard::{Guard, Route},
     hit::Hit,
     index::{Access, HIT_LEASE, Index},
-    key::Group,
     late_pins::LatePins,
     locks::Locks,
     pieces::{Distinct, PIECE_BLOCKS, PIECE_VALUES},
@@ -81,10 +80,10 @@ impl Finder {
     }
 
     /// Locks the blocks that exist, once for each time that `heads` names them.
-    pub(super) async fn lookup(&self, heads: Vec<Key>, group: Option<Group>) -> Outcome {
+    pub(super) async fn lookup(&self, heads: Vec<Key>) -> Outcome {
         let mut outcome = Outcome::misses(0);
         let distinct = Distinct::of(&heads);
-        let found = self.find(&distinct, group, &mut outcome, |first, hits| self.lock(&distinct, first, hits)).await;
+        let found = self.find(&distinct, &mut outcome, |first, hits| self.lock(&distinct, first, hits)).await;
         outcome.ok = distinct.indices.iter().map(|index| found[*index].is_some()).collect();
 
         // `uses.rs` remembers the hits before the first miss, to touch the prompt in order once the rest is stored.
@@ -115,12 +114,7 @@ impl Finder {
     }
 
     /// Like [`Self::lookup`], for a load that holds the hits itself.
-    pub(super) async fn find_unlocked(
-        &self,
-        heads: &[Key],
-        group: Option<Group>,
-        outcome: &mut Outcome,
-    ) -> Vec<Option<Arc<Hit>>> {
+    pub(super) async fn find_unlocked(&self, heads: &[Key], outcome: &mut Outcome) -> Vec<Option<Arc<Hit>>> {
         if heads.is_empty() {
             return Vec::new();
         }
@@ -128,7 +122,7 @@ impl Finder {
         let pin_later = |_, hits: &[Option<Arc<Hit>>]| {
             self.late_pins.schedule(&Vec::from_iter(hits.iter().flatten().filter(|hit| hit.is_leased()).cloned()));
         };
-        let found = self.find(&distinct, group, outcome, pin_later).await;
+        let found = self.find(&distinct, outcome, pin_later).await;
         distinct.indices.iter().map(|index| found[*index].clone()).collect()
     }
 
@@ -138,7 +132,6 @@ impl Finder {
     async fn find(
         &self,
         heads: &Distinct,
-        group: Option<Group>,
         outcome: &mut Outcome,
         keep: impl Fn(usize, &[Option<Arc<Hit>>]),
     ) -> Vec<Option<Arc<Hit>>> {
@@ -148,7 +141,7 @@ impl Finder {
             let rest = &heads.keys[found.len()..];
             let (piece, later) = rest.split_at(length.min(rest.len()));
             let mut hits = vec![None; piece.len()];
-            let result = self.find_piece(piece, later.len(), group, &mut hits, outcome).await;
+            let result = self.find_piece(piece, later.len(), &mut hits, outcome).await;
             keep(found.len(), &hits);
 
             // After large blocks, do not ask for many more heads than will fit.
@@ -170,13 +163,12 @@ impl Finder {
         &self,
         heads: &[Key],
         later: usize,
-        group: Option<Group>,
         hits: &mut Vec<Option<Arc<Hit>>>,
         outcome: &mut Outcome,
     ) -> Result<(), BlockError> {
         let values = (heads.len() * self.values_per_block.load(Ordering::Relaxed)).clamp(VALUES_MIN, PIECE_VALUES);
         let step = async {
-            let (searched, ()) = tokio::join!(self.search(heads, later, group, hits, outcome), self.merge_pins());
+            let (searched, ()) = tokio::join!(self.search(heads, later, hits, outcome), self.merge_pins());
             searched.map_err(|error| self.guard.report(heads, error))
         };
         let searched = self.guard.run(Route::Lookup, &self.window, values, Box::pin(step)).await??;
@@ -192,20 +184,19 @@ impl Finder {
         &self,
         heads: &[Key],
         later: usize,
-        group: Option<Group>,
         hits: &mut Vec<Option<Arc<Hit>>>,
         outcome: &mut Outcome,
     ) -> Result<usize, BlockError> {
         let Self { index, guard, .. } = self;
         if self.lease_hits {
             let began = Instant::now();
-            let searched = Search { index, guard, heads, later, group, leases_hits: true, hits, outcome }.run().await?;
+            let searched = Search { index, guard, heads, later, leases_hits: true, hits, outcome }.run().await?;
             if !self.needs_pins(heads, hits, began.elapsed()) {
                 return Ok(searched);
             }
             *hits = vec![None; heads.len()];
         }
-        Search { index, guard, heads, later, group, leases_hits: false, hits, outcome }.run().await
+        Search { index, guard, heads, later, leases_hits: false, hits, outcome }.run().await
     }
 
     /// Whether a search that has leased its hits must be repeated with pins. That is so if it has used up half of the

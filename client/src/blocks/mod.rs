@@ -28,7 +28,7 @@
 // `lookup` (with `search`), `load`, `store` (with `inspect` and `write`) and
 // `clear` run the jobs, in `pieces`, and `guard` (with `window`, `congestion`, `stall` and `breaker`) limits their time.
 // `locks` holds each `hit`, `late_pins` pins the leased ones, and `keeper` renews the pins. `uses` tells eviction the order
-// of a prompt.
+// of a prompt, and `recent_groups` gives a touch its groups.
 mod breaker;
 mod clear;
 mod client;
@@ -52,6 +52,7 @@ mod older;
 mod options;
 mod outcome;
 mod pieces;
+mod recent_groups;
 mod search;
 mod stall;
 mod stats;

@@ -5,14 +5,13 @@
 //! second call.
 //!
 //! A manifest consists of an ID and the number of parts, and can usually be *derived* instead of read. The ID is the
-//! group's tag, if any, and a hash of the head's key and version. The number of parts is the one that gives the
+//! group's tag and a hash of the head's key and version. The number of parts is the one that gives the
 //! manifest the CRC in the head's descriptor.
 //!
 //! `lookup.rs` runs a [`Search`], and locks the hits that it finds.
 
 use super::{
     BlockError, Outcome,
-    clear::accepts,
     guard::Guard,
     heads::{self, Head},
     hit::Hit,
@@ -33,7 +32,6 @@ pub(super) struct Search<'a> {
     pub(super) heads: &'a [Key],
     /// The number of blocks that the lookup has after `heads`.
     pub(super) later: usize,
-    pub(super) group: Option<Group>,
     /// Whether the leaders may lease the hits instead of pinning them.
     pub(super) leases_hits: bool,
     /// The result, with one entry per head. Those beyond the limits of pins are cut off.
@@ -42,7 +40,7 @@ pub(super) struct Search<'a> {
 }
 
 /// A block whose head exists.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy)]
 struct Candidate {
     /// Its position among the heads.
     position: usize,
@@ -54,7 +52,7 @@ impl Search<'_> {
     /// Enters each complete block into `hits`. Returns the number of leading heads that it has searched, which is not all
     /// if their parts exceed a piece.
     pub(super) async fn run(mut self) -> Result<usize, BlockError> {
-        let access = if self.leases_hits { Access::LeaseHeads(self.group) } else { Access::PinHeads };
+        let access = if self.leases_hits { Access::LeaseHeads } else { Access::PinHeads };
         let first = self.index.find(self.heads, self.later, access).await?;
         if let Some(refused) = first.refused_from {
             self.hits.truncate(refused);
@@ -67,8 +65,8 @@ impl Search<'_> {
                 manifest => derived.push(Candidate { position, manifest }),
             }
         }
-        let mut candidates = self.read_heads(&first, &others).await?;
-        candidates.extend(&derived);
+        let mut candidates = self.read_heads(&first, &others).await;
+        candidates.extend(derived);
         candidates.sort_by_key(|candidate| candidate.position);
 
         // Only the manifests show how large the blocks are. Leave those that do not fit to the next piece.
@@ -78,14 +76,6 @@ impl Search<'_> {
         self.hits.truncate(searched);
         self.later += self.heads.len() - searched;
         self.find_parts(&first, candidates).await?;
-
-        // If the parts of a derived manifest are missing, its CRC may have matched by chance. Read the real manifest,
-        // and search again if it differs.
-        derived.retain(|candidate| matches!(self.hits.get(candidate.position), Some(None)));
-        let doubtful: Vec<usize> = derived.iter().map(|candidate| candidate.position).collect();
-        let mut corrected = self.read_heads(&first, &doubtful).await?;
-        corrected.retain(|read| doubtful.binary_search(&read.position).is_ok_and(|at| derived[at] != *read));
-        self.find_parts(&first, corrected).await?;
         Ok(searched)
     }
 
@@ -99,11 +89,12 @@ impl Search<'_> {
             (_, Ok(Some(head))) if head.payload_bytes == MANIFEST_BYTES => (head.version, head.payload_crc),
             _ => return None,
         };
-        Manifest::derive(&self.heads[position], version, self.group.map(Group::tag), crc)
+        let head = &self.heads[position];
+        Manifest::derive(head, version, Some(Group::of(head).tag()), crc)
     }
 
-    /// The blocks at `positions`, without those that a clear of the group has hidden. Reads their manifests.
-    async fn read_heads(&mut self, first: &Found, positions: &[usize]) -> Result<Vec<Candidate>, BlockError> {
+    /// The blocks at `positions`. Reads their manifests.
+    async fn read_heads(&mut self, first: &Found, positions: &[usize]) -> Vec<Candidate> {
         let namespace = &self.index.namespace;
         let mut candidates = Vec::with_capacity(positions.len());
         let mut unread = Vec::new();
@@ -128,9 +119,7 @@ impl Search<'_> {
                 Head::Absent | Head::Unusable(_) => {}
             }
         }
-        let blocks = Vec::from_iter(candidates.iter().map(|it| (&self.heads[it.position], it.manifest)));
-        let accepted = accepts(namespace, self.group, &blocks).await?;
-        Ok(candidates.into_iter().zip(accepted).filter(|(_, is_accepted)| *is_accepted).map(|(it, _)| it).collect())
+        candidates
     }
 
     /// Enters the candidates whose parts the `first` call has covered, and makes a second call for the parts of the

@@ -4,7 +4,7 @@
 //! missed its blocks, a small job of whole blocks writes first, and inspects only the heads that turn out to exist.
 
 use super::{
-    BlockError, BlockKey, Group, Outcome,
+    BlockError, Outcome,
     guard::{Guard, Route},
     index::Index,
     inspect::{Need, inspect},
@@ -34,7 +34,6 @@ struct Block {
 struct Job<'a> {
     guard: &'a Guard,
     index: &'a Index,
-    group: Option<Group>,
     outcome: Outcome,
     /// By position, the blocks that are known to exist.
     known: Vec<Option<Known>>,
@@ -43,17 +42,11 @@ struct Job<'a> {
 }
 
 /// Stores `blocks`: first their parts, then the heads of the complete ones.
-pub(super) async fn store(
-    guard: &Guard,
-    index: &Index,
-    uses: &Arc<Uses>,
-    blocks: Vec<(BlockKey, Vec<Bytes>)>,
-    group: Option<Group>,
-) -> Outcome {
+pub(super) async fn store(guard: &Guard, index: &Index, uses: &Arc<Uses>, blocks: Vec<(Key, Vec<Bytes>)>) -> Outcome {
     let mut outcome = Outcome::misses(blocks.len());
     let Some(_turn) = outcome.check(guard.congestion.turn().await) else { return outcome };
-    let keys: Vec<Key> = blocks.iter().map(|(key, _)| key.0.clone()).collect();
-    let mut job = Job { guard, index, group, outcome, known: vec![None; keys.len()], unused: Vec::new() };
+    let keys: Vec<Key> = blocks.iter().map(|(key, _)| key.clone()).collect();
+    let mut job = Job { guard, index, outcome, known: vec![None; keys.len()], unused: Vec::new() };
     let blocks = job.lay_out(blocks);
 
     let bytes: usize = blocks.iter().flat_map(|block| block.values.lengths()).map(|(_, bytes)| bytes).sum();
@@ -79,13 +72,13 @@ pub(super) async fn store(
 
 impl Job<'_> {
     /// Turns the valid blocks into values.
-    fn lay_out(&mut self, blocks: Vec<(BlockKey, Vec<Bytes>)>) -> Vec<Block> {
+    fn lay_out(&mut self, blocks: Vec<(Key, Vec<Bytes>)>) -> Vec<Block> {
         let namespace = &self.index.namespace;
         let region_bytes = namespace.shared().session.control.view().read().region_bytes_min();
         let limit = whole_bytes_limit(region_bytes.unwrap_or(0), self.guard.congestion.limit_kib());
         let mut valid = Vec::with_capacity(blocks.len());
         for (position, (key, buffers)) in blocks.into_iter().enumerate() {
-            let values = Values::new(key, namespace.next_version(), buffers, self.group, limit);
+            let values = Values::new(key, namespace.next_version(), buffers, limit);
             valid.extend(self.outcome.check(values).map(|values| Block { position, values, old: None }));
         }
         valid
@@ -117,7 +110,7 @@ impl Job<'_> {
     async fn select_missing(&mut self, blocks: Vec<Block>) -> Result<Vec<Block>, BlockError> {
         let keys = Vec::from_iter(blocks.iter().map(|block| block.values.head.key.clone()));
         let counts = Vec::from_iter(blocks.iter().map(|block| 1 + block.values.parts.len()));
-        let needs = inspect(self.guard, self.index, &keys, &counts, self.group).await?;
+        let needs = inspect(self.guard, self.index, &keys, &counts).await?;
         let mut missing = Vec::new();
         for (mut block, need) in blocks.into_iter().zip(needs) {
             match need {

@@ -52,7 +52,6 @@ spec:
                     "cluster": "/etc/quarry/cluster.toml",
                     "credentials": "/etc/quarry/client.pem",
                     "namespace": "kv",
-                    "key_format": 2,
                     "extra_wait": 2
                   }]
                 }

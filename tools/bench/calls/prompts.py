@@ -46,8 +46,8 @@ class Shape(NamedTuple):
 class Quarry:
     """Two engines, of which one loads what the other stores."""
 
-    def __init__(self, cleanup: ExitStack, file: Path, key_format: int, source: Any, target: Any) -> None:
-        clients = (BlockClient(file, NAMESPACE, budget=10, lease_hits=True, key_format=key_format) for _ in range(2))
+    def __init__(self, cleanup: ExitStack, file: Path, source: Any, target: Any) -> None:
+        clients = (BlockClient(file, NAMESPACE, budget=10, lease_hits=True) for _ in range(2))
         self.writer, self.reader = map(cleanup.enter_context, clients)
         self.writer.register(source)
         self.reader.register(target)
@@ -134,11 +134,10 @@ class Cluster(NamedTuple):
     name: str
     address: str
     copies: int
-    key_format: int
 
     def connect(self, cleanup: ExitStack, pools: tuple[Any, Any]) -> Quarry | Rival:
         if self.name != "mooncake":
-            return Quarry(cleanup, Path(self.address), self.key_format, *pools)
+            return Quarry(cleanup, Path(self.address), *pools)
         mooncake = Mooncake(self.address, *pools, copies=self.copies)
         cleanup.callback(mooncake.store.close)
         return Rival(mooncake)
@@ -178,7 +177,6 @@ def add_store_options(parser: argparse.ArgumentParser, stores: list[str]) -> Non
     is_installed = {"mooncake": has_mooncake(), "redis": has_redis()}
     installed = [name for name in stores if is_installed.get(name, True)]
     parser.add_argument("--stores", nargs="+", choices=installed, default=installed)
-    parser.add_argument("--key-format", type=int, choices=[1, 2], default=2, help="Quarry's setting")
 
 
 def print_table(figures: dict[str, dict[str, float]]) -> None:

@@ -33,7 +33,7 @@ class Quarry:
     def __init__(self, target: Any, parts: int, budget: float = BUDGET_SECONDS) -> None:
         from quarry_store.blocks import BlockClient
 
-        self.client = BlockClient(CLUSTER_FILE, credentials=CREDENTIALS, budget=budget, lease_hits=True, key_format=2)
+        self.client = BlockClient(CLUSTER_FILE, credentials=CREDENTIALS, budget=budget, lease_hits=True)
         self.parts = parts
         self.client.register(target)
 

@@ -86,7 +86,7 @@ class Engine(Client):
         from quarry_store.blocks import BlockClient
 
         self.blocks = BlockClient(
-            CLUSTER_FILE, credentials=CREDENTIALS, budget=self.options.budget, lease_hits=True, key_format=2
+            CLUSTER_FILE, credentials=CREDENTIALS, budget=self.options.budget, lease_hits=True
         )
 
     def call(self, verb: Verb, keys: list[str], size: int) -> Outcome:

@@ -47,7 +47,7 @@ class Caller:
             case "durable put" | "cache put":
                 self.values = connect().namespace(DURABLE if self.operation == "durable put" else BLOCKS)
             case "block store":
-                self.blocks = BlockClient(CLUSTER_FILE, credentials=CREDENTIALS, key_format=2)
+                self.blocks = BlockClient(CLUSTER_FILE, credentials=CREDENTIALS)
 
     def call(self, number: int) -> Call:
         from quarry_store import BatchError, QuarryError

@@ -82,7 +82,7 @@ def engine_traffic() -> Iterator[EngineCounts]:
     """Meanwhile, a block client with the default budget stores one block after the other, and loads it back."""
     from quarry_store.blocks import BlockClient
 
-    engine = BlockClient(CLUSTER_FILE, credentials=CREDENTIALS, key_format=2)
+    engine = BlockClient(CLUSTER_FILE, credentials=CREDENTIALS)
     counts, ended = EngineCounts(), threading.Event()
 
     def serve() -> None:
