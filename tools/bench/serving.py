@@ -111,7 +111,7 @@ def start_store(cleanup: ExitStack, store: str, tokens: int) -> dict[str, object
     cluster = cleanup.enter_context(quarry_store.up(memory=f"{gib}GiB"))
     with cluster.connect() as client:
         client.create_namespace("kv", copies=1)
-    return {**RECIPE["secondary_tiers"][0], "cluster": str(cluster.file), "salt": "no weights"}
+    return {**RECIPE["secondary_tiers"][0], "cluster": str(cluster.file)}
 
 
 def parse_arguments() -> argparse.Namespace:

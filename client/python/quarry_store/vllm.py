@@ -36,10 +36,11 @@ from ._engines.vllm_compat import (
     Tier,
     TransferJob,
     allocate,
+    chunk_format,
     engine_config,
 )
 from ._engines.vllm_connector import Connector, Defer, Prompt, Walk
-from ._engines.vllm_identity import identity
+from ._engines.vllm_identity import describe
 from ._engines.vllm_keys import HOOKS, Keys
 from ._engines.vllm_lookups import Lookups
 from ._engines.vllm_request import Request
@@ -86,8 +87,17 @@ class QuarryTier(Tier):
             )
             self.locality = Locality(locality)
             engine = engine_config()
-            description = identity(engine.vllm_config, offloading_spec, self.block_size_bytes, salt)
-            self._keys = Keys(offloading_spec.config.engine_id, description, training_run, harmless_rpcs)
+            parts = describe(engine.vllm_config, engine.kv_cache_config)
+            parts["chunks"] = chunk_format(offloading_spec, self.block_size_bytes)
+            self._keys = Keys(
+                engine.vllm_config,
+                f"namespace {settings.get('namespace') or 'kv'!r}",
+                parts,
+                has_cpu_tier=True,
+                salt=salt,
+                training_run=training_run,
+                harmless_rpcs=harmless_rpcs,
+            )
             _warn_of_lost_hits(engine.kv_cache_config, offloading_spec.config.cache.blocks_per_chunk)
             self._reports_stores = _reports_stores(enable_kv_events, offloading_spec)
         extra_wait = _extra_wait(extra_wait)
@@ -180,7 +190,6 @@ class QuarryTier(Tier):
 
     @contained()
     def on_schedule_end(self, context: ScheduleEndContext) -> None:
-        self._keys.holds_kv |= bool(context.new_req_ids)
         self._lookups.send()
         # vLLM creates the manager after its tiers, so the constructor cannot do this.
         if not self._has_manager_hooks:
@@ -334,7 +343,7 @@ class QuarryTier(Tier):
                 self.client.count_unused(cause, chunks)
 
     def _names(self, context: ReqContext, keys: Iterable[OffloadKey]) -> list[bytes]:
-        prefix = self._keys.prefix(context)
+        prefix = b"vllm/" + self._keys.digest(context.req_id)
         return [prefix + key for key in keys]
 
     def _chunks(self, chunk_ids: Iterable[int]) -> list[memoryview]:

@@ -1,17 +1,17 @@
 """How the adapters identify a local model."""
 
-import fcntl
-import io
 import os
 import shutil
-from concurrent.futures import ThreadPoolExecutor
+import time
+from collections.abc import Callable
 from pathlib import Path
 from unittest.mock import patch
 
 import pytest
 
-from quarry_store._engines.fingerprint import fingerprint, is_snapshot
-from quarry_store._engines.shared_fingerprint import shared_fingerprint
+from quarry_store._engines.fingerprint import HubModel, fingerprint, is_snapshot
+from quarry_store._engines.model_files import examine
+from quarry_store._engines.weights import Evidence
 from support import MIB, payload
 
 
@@ -47,12 +47,23 @@ def test_one_bit_makes_another_model(model: Path, name: str, offset: int) -> Non
     assert fingerprint(str(model / name)) != before[1]
 
 
-def test_a_large_model_is_sampled_throughout(model: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quarry_store._engines.fingerprint._READ_BYTES_MAX", MIB)
+def test_every_span_of_every_thread_counts(model: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("quarry_store._engines.fingerprint._SPAN_BYTES", 4)
+    monkeypatch.setattr("quarry_store._engines.fingerprint._READ_BYTES", 2)
+    (model / "model-1.safetensors").unlink()
+    seen = {fingerprint(str(model))}
+    for offset in range(100):
+        flip(model / "model-2.safetensors", offset)
+        seen.add(fingerprint(str(model)))
+    assert len(seen) == 101
+
+
+def test_the_files_that_an_index_names_count_wherever_they_lie(model: Path) -> None:
+    (model / "parts").mkdir()
+    (part := model / "parts/first").write_bytes(b"first")
+    (model / "model.safetensors.index.json").write_text('{"weight_map": {"head": "parts/first"}}')
     before = fingerprint(str(model))
-    flip(model / "model-1.safetensors", 7 * MIB)
-    assert fingerprint(str(model)) == before
-    flip(model / "model-1.safetensors", 8 * MIB)
+    flip(part, 0)
     assert fingerprint(str(model)) != before
 
 
@@ -66,65 +77,64 @@ def test_only_a_path_with_a_commit_is_a_snapshot() -> None:
     assert not is_snapshot("/cache/hub/models--Qwen--Qwen3-8B/snapshots/latest")
 
 
-def test_a_sample_reads_only_its_pieces_and_keeps_the_value_of_release_0_3(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    counts = []
-
-    class NetworkFile(io.FileIO):
-        """Its file system returns short reads."""
-
-        read = io.RawIOBase.read
-
-        def readinto(self, buffer: bytearray) -> int:
-            counts.append(super().readinto(memoryview(buffer)[:300_000]))
-            return counts[-1]
-
-    def open_with_large_blocks(path: Path, _mode: str, buffering: int = -1) -> io.IOBase:
-        return io.BufferedReader(NetworkFile(path), 2 * MIB) if buffering else NetworkFile(path)
-
-    (tmp_path / "model.bin").write_bytes((bytes(range(251)) * 40_000)[: 8 * MIB])
-    monkeypatch.setattr("quarry_store._engines.fingerprint._READ_BYTES_MAX", MIB)
-    with patch.object(Path, "open", open_with_large_blocks):
-        assert fingerprint(str(tmp_path)) == "03693052bbccc23ac7695e3d41fa1d5383dbcfbd8c4b14b2dda791ce4b680ec6"
-    assert sum(counts) == MIB
+def now() -> float:
+    """A time that the file system's clock tells from those before and after it."""
+    time.sleep(0.03)
+    return time.time()
 
 
-@pytest.fixture
-def results(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The folder in which ranks share their fingerprints."""
-    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
-    return tmp_path / f"quarry-fingerprints-{os.geteuid()}"
+def overwrite_and_keep_the_times(link: Path) -> None:
+    status = (file := link / "model-2.safetensors").stat()
+    flip(file, 0)
+    os.utime(file, ns=(status.st_atime_ns, status.st_mtime_ns))
 
 
-def test_the_ranks_of_one_launch_read_a_model_once(model: Path, results: Path) -> None:
-    with (
-        patch("quarry_store._engines.shared_fingerprint.fingerprint", wraps=fingerprint) as reads,
-        ThreadPoolExecutor(8) as ranks,
-    ):
-        assert set(ranks.map(shared_fingerprint, [str(model)] * 8, ["first"] * 8)) == {fingerprint(str(model))}
-    assert reads.call_count == 1
-
-    (first,) = results.iterdir()
-    flip(model / "config.json", 0)
-    assert shared_fingerprint(str(model), "second") == fingerprint(str(model))
-
-    os.utime(first, (0, 0))
-    shared_fingerprint(str(model), "second")
-    assert not first.exists()
+def switch_the_link(link: Path) -> None:
+    link.unlink()
+    link.symlink_to("older/model")
 
 
-@pytest.mark.parametrize("cause", ["other users can write", "another rank has been reading"])
-def test_a_rank_that_cannot_use_the_shared_result_reads_the_model(
-    model: Path, results: Path, cause: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    shared_fingerprint(str(model), "launch")
-    flip(model / "config.json", 0)
-    monkeypatch.setattr("quarry_store._engines.shared_fingerprint._WAIT_SECONDS_MAX", 0.1)
-    with next(results.iterdir()).open() as file:
-        if "users" in cause:
-            results.chmod(0o777)
-        else:
-            fcntl.flock(file, fcntl.LOCK_EX)
-        assert shared_fingerprint(str(model), "launch") == fingerprint(str(model))
-    assert cause in caplog.text
+def swap_a_parent(link: Path) -> None:
+    link.with_name("store").rename(link.with_name("gone"))
+    link.with_name("older").rename(link.with_name("store"))
+
+
+CHANGES = [
+    overwrite_and_keep_the_times,
+    switch_the_link,
+    swap_a_parent,
+    lambda it: (it / "model-1.safetensors").unlink(),
+]
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_files_are_no_evidence_after_a_change_on_their_path(model: Path, change: Callable[[Path], None]) -> None:
+    for parent in ("store", "older"):
+        shutil.copytree(model, model.with_name(parent) / "model")
+    (link := model.with_name("current")).symlink_to("store/model")
+    started = now()
+    (model.with_name("store") / "unrelated").touch()
+    assert examine([str(link)], started) == Evidence(f"files:{fingerprint(str(model))}")
+
+    change(link)
+    evidence = examine([str(link)], started)
+    assert (evidence.content, evidence.allows_name) == ("", False)
+    assert "changed while the engine started" in evidence.gap
+
+
+def test_a_change_during_the_hashing_is_seen(model: Path) -> None:
+    with patch("quarry_store._engines.model_files.fingerprint", lambda _: flip(model / "config.json", 0) or "hash"):
+        assert "config.json' changed" in examine([str(model)], now()).gap
+
+
+def test_a_model_and_its_draft_both_need_evidence(model: Path) -> None:
+    hub, started = HubModel("org/model", "a" * 40), now()
+    assert examine([hub, str(model)], started) == Evidence(f"org/model@{'a' * 40}+files:{fingerprint(str(model))}")
+    evidence = examine([hub, "s3://bucket/draft"], started)
+    assert (evidence.content, evidence.allows_name) == ("", True)
+
+
+def test_no_name_stands_in_for_files_that_cannot_be_read(model: Path) -> None:
+    with patch.object(Path, "open", side_effect=OSError("injected")):
+        evidence = examine([str(model)], now())
+    assert (evidence.content, evidence.allows_name) == ("", False)

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from vllm_rig import BLOCK_TOKENS, Engine, attention, documented_config, model_config, new_scheduler
+from vllm_rig import BLOCK_TOKENS, Engine, attention, documented_config, model_config, new_core
 
 BLOCK_BYTES = 4096
 CPU_BLOCKS = 7281
@@ -54,7 +54,7 @@ class Server:
             transfer = documented_config(0, {}, sizes | {"secondary_tiers": [tier]})
         config = model_config(model, max_model_len=PROMPT_TOKENS_MAX + BLOCK_TOKENS)
         layers = [attention(heads=1, head_size=64)]
-        self.engine = Engine(new_scheduler(config, layers, transfer, adjust, GPU_BLOCKS * BLOCK_BYTES))
+        self.engine = Engine(new_core(config, layers, transfer, adjust, GPU_BLOCKS * BLOCK_BYTES))
         # vLLM does the same after its start.
         gc.freeze()
 

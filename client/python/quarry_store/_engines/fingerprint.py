@@ -1,23 +1,23 @@
-"""Identifies a local model by its files, because different models are often mounted at the same path."""
+"""Hashes the files of a model, because different models are often mounted at the same path."""
 
 import hashlib
-import logging
-import math
+import json
 import os
 import re
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-_WEIGHTS = re.compile(r"(?!\.|optimizer|scheduler|rng_state|training_args).*\.(safetensors|bin|pt|pth|gguf)")
-_DEFINITIONS = re.compile(r"(?!\.)((adapter_|.*quant.*)?config\.json|params\.json|.*\.py)")
-_SNAPSHOT = re.compile(r".*/models--(?P<name>[^/]+)/snapshots/(?P<commit>[0-9a-f]{40})(?P<rest>/.*)?")
-_SPAN_BYTES = 4 << 20
-_READ_BYTES_MAX = 16 << 30
-_THREADS = 8
+from .background import in_background
 
-_logger = logging.getLogger("quarry_store")
+_WEIGHTS = re.compile(r"(?!\.|optimizer|scheduler|rng_state|training_args).*\.(safetensors|bin|pt|pth|gguf)")
+_DEFINITIONS = re.compile(r"(?!\.)((adapter_|.*quant.*)?config\.json|params\.json|.*\.index\.json|.*\.py)")
+_SNAPSHOT = re.compile(r".*/models--(?P<name>[^/]+)/snapshots/(?P<commit>[0-9a-f]{40})(?P<rest>/.*)?")
+# These two determine the fingerprint, so they cannot depend on the host.
+_SPAN_BYTES = 64 << 20
+_THREADS = 8
+_READ_BYTES = 4 << 20
 
 
 class HubModel(NamedTuple):
@@ -29,10 +29,10 @@ class HubModel(NamedTuple):
 
 def hub_model(path: str) -> HubModel | None:
     """The model that a path in Hugging Face's cache holds. The name includes a folder or file within the repository."""
-    match = _SNAPSHOT.fullmatch(path)
+    match = _SNAPSHOT.fullmatch(os.path.abspath(path))
     if match is None:
         return None
-    return HubModel(match["name"].replace("--", "/") + (match["rest"] or "").rstrip("/"), match["commit"])
+    return HubModel(match["name"].replace("--", "/") + (match["rest"] or ""), match["commit"])
 
 
 def is_snapshot(path: str) -> bool:
@@ -41,45 +41,52 @@ def is_snapshot(path: str) -> bool:
 
 
 def fingerprint(path: str) -> str | None:
-    """Hashes the weights and configuration in a folder, or one file. Returns None if there are no weights to read.
+    """Hashes every byte of the weights and configuration in a folder, or of one file.
 
-    The start of an engine waits for this, so of a model above 16 GiB it reads only the start of every 4 MiB.
+    Returns None if there are no weights, and raises `OSError` if they cannot be read.
     """
-    try:
-        files = model_files(path)
-        if not files:
-            return None
-        piece_bytes = _SPAN_BYTES // max(1, math.ceil(sum(file.stat().st_size for file in files) / _READ_BYTES_MAX))
-        with ThreadPoolExecutor(_THREADS) as threads:
-            return hashlib.sha256(b"".join(threads.map(partial(_digest, piece_bytes), files))).hexdigest()
-    except OSError as error:
-        _logger.warning("Quarry cannot read the model's files: %s", error)
+    files = model_files(path)
+    if not files:
         return None
+    sizes = {file: file.stat().st_size for file in files}
+    spans = [(file, start) for file, size in sizes.items() for start in range(0, size, _SPAN_BYTES)]
+    shares = [in_background(partial(_digest, spans[first::_THREADS])) for first in range(_THREADS)]
+    # Within a folder, the names decide which files an engine loads.
+    folder = Path(os.path.expanduser(path))
+    listing = json.dumps([[os.path.relpath(file, folder), size] for file, size in sizes.items()])
+    return hashlib.sha256(listing.encode() + b"".join(share.result() for share in shares)).hexdigest()
 
 
 def model_files(location: str) -> list[Path]:
     """The files that a fingerprint covers."""
     path = Path(os.path.expanduser(location))
-    if not path.is_dir():
-        return [path] if path.is_file() else []
-    files = sorted(file for file in path.iterdir() if file.is_file())
-    weights = [file for file in files if _WEIGHTS.fullmatch(file.name)]
+    if not os.path.isdir(path):
+        return [path] if os.path.isfile(path) else []
+    files = [file for file in path.iterdir() if file.is_file()]
+    weights = {file for file in files if _WEIGHTS.fullmatch(file.name)}
+    for file in files:
+        if file.name.endswith(".index.json"):
+            weights.update(_indexed_files(file))
     if not weights:
         return []
-    return weights + [file for file in files if _DEFINITIONS.fullmatch(file.name)]
+    return sorted(weights.union(file for file in files if _DEFINITIONS.fullmatch(file.name)))
 
 
-def _digest(piece_bytes: int, file: Path) -> bytes:
-    size = file.stat().st_size
-    digest = hashlib.sha256(size.to_bytes(8, "little"))
-    # A buffer would round each read up to the file system's block size, and read-ahead would fetch the gaps.
-    with file.open("rb", buffering=0) as stream:
-        if piece_bytes < _SPAN_BYTES:
-            os.posix_fadvise(stream.fileno(), 0, 0, os.POSIX_FADV_RANDOM)
-        for start in range(0, size, _SPAN_BYTES):
+def _indexed_files(index: Path) -> list[Path]:
+    """An index may name files in subfolders, or with any suffix. It may also be left from another format."""
+    try:
+        files = {index.parent / name for name in json.loads(index.read_bytes())["weight_map"].values()}
+    except (AttributeError, KeyError, TypeError, ValueError):
+        # No engine loads by this file.
+        return []
+    return [file for file in files if file.is_file()]
+
+
+def _digest(spans: Sequence[tuple[Path, int]]) -> bytes:
+    digest = hashlib.sha256()
+    for file, start in spans:
+        with file.open("rb") as stream:
             stream.seek(start)
-            missing = piece_bytes
-            while missing and (data := stream.read(missing)):
-                digest.update(data)
-                missing -= len(data)
+            for _ in range(_SPAN_BYTES // _READ_BYTES):
+                digest.update(stream.read(_READ_BYTES))
     return digest.digest()

@@ -30,7 +30,12 @@ class LoraFiles:
 
     def content(self) -> str | None:
         """Reads the fingerprint or the commit. Returns None if there is neither."""
-        return fingerprint(self._path) if self._is_local else cached_commit(self._path)
+        if not self._is_local:
+            return cached_commit(self._path)
+        try:
+            return fingerprint(self._path)
+        except OSError:
+            return None
 
     def poll_change(self) -> bool:
         """Whether the files changed since the last call. It reads none, and lists no folder."""

@@ -1,6 +1,7 @@
 """The releases of each engine that its adapter supports, and the check at the engine's start."""
 
 import importlib
+import inspect
 import logging
 import pkgutil
 import re
@@ -18,6 +19,14 @@ Release: TypeAlias = tuple[int, ...]
 _UNTAGGED = re.compile(r"0\.0\.0|0\.1\.dev")
 
 _logger = logging.getLogger("quarry_store")
+
+
+def parse_release(version: str) -> Release | None:
+    """The numbers of a version. None if a build from source does not state them."""
+    numbers = re.match(r"\d+(\.\d+)+", version)
+    if numbers is None or _UNTAGGED.match(version):
+        return None
+    return tuple(map(int, numbers[0].split(".")))
 
 
 @dataclass
@@ -38,11 +47,7 @@ class Engine:
 
     @cached_property
     def release(self) -> Release | None:
-        """The numbers of the installed version. None if a build from source does not state them."""
-        numbers = re.match(r"\d+(\.\d+)+", self.version)
-        if numbers is None or _UNTAGGED.match(self.version):
-            return None
-        return tuple(map(int, numbers[0].split(".")))
+        return parse_release(self.version)
 
     def is_before(self, release: Release) -> bool:
         """Whether the installed release is older than `release`. A build of unknown age counts as new."""
@@ -58,14 +63,14 @@ class Engine:
     def importing(self, *calls: str) -> Iterator[None]:
         """Surrounds an adapter's imports. Refuses a release that is too old, or lacks one of them or of `calls`.
 
-        A call is named as in `"package.module:Class.method"`.
+        A call is named as in `"package.module:Class.method"`, or in the same way an attribute that a constructor sets.
         """
         if self.is_before(self.oldest):
             raise self.refusal(f"Older releases {self.why_not_older}.")
         with self.starting():
             yield
             for call in calls:
-                pkgutil.resolve_name(call)
+                _find(call)
         if not self.is_tested:
             _logger.warning(
                 "Quarry is tested with %s %s, but not with %s. It has the calls that the adapter uses, so it starts.",
@@ -91,3 +96,15 @@ class Engine:
 
     def _range(self) -> str:
         return " to ".join(".".join(map(str, bound)) for bound in (self.oldest, self.newest))
+
+
+def _find(member: str) -> None:
+    """Raises `AttributeError` or `ImportError` if the engine lacks the member."""
+    try:
+        pkgutil.resolve_name(member)
+    except AttributeError:
+        owner, _, name = member.rpartition(".")
+        classes = getattr(pkgutil.resolve_name(owner), "__mro__", ()) if ":" in owner else ()
+        constructors = [inspect.unwrap(vars(it)["__init__"]) for it in classes if "__init__" in vars(it)]
+        if not any(name in it.__code__.co_names for it in constructors if inspect.isfunction(it)):
+            raise

@@ -4,12 +4,12 @@ import inspect
 from typing import Any, NamedTuple
 
 from ..errors import ConfigurationError
+from .plain import plain
 from .releases import Engine
 
 __all__ = [
     "VLLM",
     "EngineConfig",
-    "FileMapper",
     "JobResult",
     "Locality",
     "LookupResult",
@@ -23,24 +23,28 @@ __all__ = [
     "Tier",
     "TransferJob",
     "allocate",
-    "current_platform",
+    "chunk_format",
     "engine_config",
-    "envs",
 ]
 
 VLLM = Engine("vLLM", "vllm", (0, 34), (0, 36), why_not_older="have another interface for tiers, or none")
 
 _TIERING = "vllm.v1.kv_offload.tiering.base"
 _MANAGER = "vllm.v1.kv_offload.tiering.manager"
+_CONNECTOR = "vllm.distributed.kv_transfer.kv_connector.v1.offloading.scheduler:OffloadingConnectorScheduler"
 _CALLS = [
     f"{_TIERING}:SecondaryTierManager.block_size_bytes",
     f"{_MANAGER}:CPUPrimaryTierOffloadingManager._get_num_free_chunks",
+    f"{_MANAGER}:CPUPrimaryTierOffloadingManager._num_evictable_cache_chunks",
+    f"{_MANAGER}:CPUPrimaryTierOffloadingManager.complete_read",
     f"{_MANAGER}:CPUPrimaryTierOffloadingManager.prepare_read",
     f"{_MANAGER}:TieringOffloadingManager._cascade_existing_chunks_to_request_level_tiers",
     f"{_MANAGER}:TieringOffloadingManager._flush_pending_promotions",
     f"{_MANAGER}:TieringOffloadingManager._maybe_process_finished_jobs",
     f"{_MANAGER}:TieringOffloadingManager._process_finished_jobs",
-    "vllm.distributed.kv_transfer.kv_connector.v1.offloading.scheduler:OffloadingConnectorScheduler._lookup",
+    f"{_CONNECTOR}._lookup",
+    f"{_CONNECTOR}.get_num_new_matched_tokens",
+    "vllm.v1.engine.core:EngineCoreProc",
 ]
 if not VLLM.is_before((0, 36)):
     _CALLS += [f"{_TIERING}:ParentContext", f"{_TIERING}:TransferJob.materialize"]
@@ -49,8 +53,6 @@ if VLLM.is_before((0, 35)):
     _IMPLEMENTED.add("on_new_request")
 
 with VLLM.importing(*_CALLS):
-    from vllm import envs
-    from vllm.platforms import current_platform
     from vllm.v1.kv_offload.base import (
         Locality,
         LookupResult,
@@ -119,6 +121,25 @@ class Tier(SecondaryTierManager):
 def allocate(job: TransferJob) -> bool:
     """Gives a load its chunks in the CPU tier. Returns False if there is no room, or the load was cancelled."""
     return VLLM.is_before((0, 36)) or bool(job.materialize())
+
+
+def chunk_format(spec: OffloadingSpec, chunk_bytes: int) -> Any:
+    """The arrangement of a chunk, as plain data.
+
+    "run" says over how many ranks the model is split (tensor, pipeline and context parallelism). `parallel_agnostic`
+    lets vLLM disregard these numbers if a chunk is the same for all of them.
+    """
+    config = spec.config
+    mapper = FileMapper.from_offloading_spec("", spec, config.cache.blocks_per_chunk, parallel_agnostic=True)
+    fields = {
+        # The content of the weights counts instead of their name.
+        "run": {name: value for name, value in mapper.get_run_config().items() if name != "model_name"},
+        "rank": mapper.rank,
+        "groups": config.groups,
+        "layout": config.kv_cache_layout,
+        "bytes": chunk_bytes,
+    }
+    return plain(fields)
 
 
 class EngineConfig(NamedTuple):

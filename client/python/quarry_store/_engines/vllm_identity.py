@@ -2,16 +2,22 @@
 
 A setting that is wrongly left out makes a model answer with the wrong KV, whereas a needless one only costs hits. Of
 the model and the cache, every setting therefore counts unless it is listed here as harmless, also in future releases.
+
+The tier and the connector for LMCache share this file, so it must import under the releases of both.
 """
 
 import dataclasses
-import logging
+import os
 from collections.abc import Iterator, Mapping, Set
 from typing import Any
 
-from .fingerprint import HubModel, fingerprint, hub_model
+import vllm
+from vllm import envs
+from vllm.platforms import current_platform
+
+from .fingerprint import fingerprint
 from .plain import plain
-from .vllm_compat import VLLM, FileMapper, OffloadingSpec, current_platform, envs
+from .releases import parse_release
 
 _HARMLESS_IN_MODEL = {
     # The tokens are in the key.
@@ -28,7 +34,9 @@ _HARMLESS_IN_MODEL = {
     "sleep_preserve_parameter_names",
     # These count through their effect, which `_model` describes.
     *("hf_config", "hf_config_path", "hf_overrides", "hf_text_config", "max_model_len", "multimodal_config"),
-    *("model", "revision", "seed", "spec_target_max_model_len"),
+    *("seed", "spec_target_max_model_len"),
+    # These say where the weights are. Their content counts instead.
+    *("model", "model_weights", "revision"),
 }
 _HARMLESS_IN_CACHE = {
     # Memory.
@@ -37,7 +45,7 @@ _HARMLESS_IN_CACHE = {
     *("num_gpu_blocks_override", "simple_cpu_offload_num_blocks"),
     # Which blocks the engine keeps.
     *("enable_prefix_caching", "prefix_cache_retention_interval"),
-    # These count through their effect, which `_format` describes. A worker fills some in, so their values also depend
+    # These count through their effect, which the adapter describes. A worker fills some in, so their values also depend
     # on whether it shares the scheduler's process.
     *("cache_dtype", "cache_hit_alignment_tokens", "effective_attention_block_size", "hash_block_size"),
     "user_specified_block_size",
@@ -56,97 +64,96 @@ _RELEVANT_VARIABLES = (
     *("VLLM_HUMMING_ONLINE_QUANT_CONFIG", "VLLM_MLA_DISABLE", "VLLM_ROCM_MUSE_MOE_ONLINE_QUANT"),
     *("VLLM_ROCM_SHUFFLE_KV_CACHE_LAYOUT", "VLLM_SSM_CONV_STATE_LAYOUT"),
 )
-# These loaders read the checkpoint as it is.
-_PLAIN_LOADERS = {"auto", "fastsafetensors", "hf", "instanttensor", "npcache", "pt", "runai_streamer", "safetensors"}
+# These loaders choose the same files of a checkpoint, and read them as they are.
+_PLAIN_LOADERS = {"auto", "fastsafetensors", "hf", "instanttensor", "runai_streamer", "safetensors"}
+_UNQUANTIZED = ("auto", "bfloat16", "float16")
 # These kinds of rotary position embedding (RoPE) give the same KV whatever `max_model_len` is. An unlisted kind, such
 # as LongRoPE, may choose its frequencies by that setting, which then counts.
 _ROPES_FOR_ANY_LENGTH = {"default", "deepseek_yarn", "linear", "llama3", "mrope", "proportional", "yarn"}
 
-_logger = logging.getLogger("quarry_store")
 
-
-def identity(config: Any, spec: OffloadingSpec, chunk_bytes: int, salt: str) -> Any:
-    """Describes an engine as plain data for JSON. `config` is its `VllmConfig`."""
-    fields = {
+def describe(config: Any, kv_cache_config: Any) -> dict[str, Any]:
+    """Describes an engine, apart from its weights, as plain data for JSON. `config` is its `VllmConfig`."""
+    release = parse_release(vllm.__version__)
+    parts = {
         # A release may rearrange a block without a change of any setting.
-        "release": VLLM.release[:2] if VLLM.release else VLLM.version,
+        "release": release[:2] if release else vllm.__version__,
         "device": current_platform.device_name,
         "variables": {name: getattr(envs, name, None) for name in _RELEVANT_VARIABLES},
-        "format": _format(spec, chunk_bytes),
-        "model": _model(config.model_config, config.load_config, salt),
-        "draft": _draft(config, salt),
+        "model": _model(config.model_config, config.load_config),
+        "draft": _draft(config),
         "cache": _fields_except(config.cache_config, _HARMLESS_IN_CACHE),
+        "encoding": _encoding(config.cache_config, kv_cache_config),
+        "stages": _stages(config.parallel_config, kv_cache_config),
         "additional": config.additional_config,
-        "salt": salt,
+        # vLLM's hashes of the tokens already depend on it. It stands here so that the log shows it.
+        "hash_seed": os.environ.get("PYTHONHASHSEED"),
     }
     for section, names in _RELEVANT.items():
-        fields[section] = _fields_that_are_set(getattr(config, section), names)
-    return plain(fields)
+        parts[section] = _fields_that_are_set(getattr(config, section), names)
+    return {name: plain(value) for name, value in parts.items()}
 
 
-def _format(spec: OffloadingSpec, chunk_bytes: int) -> dict[str, Any]:
-    """The arrangement of a chunk.
-
-    "run" says over how many ranks the model is split (tensor, pipeline and context parallelism). `parallel_agnostic`
-    lets vLLM disregard these numbers if a chunk is the same for all of them.
-    """
-    config = spec.config
-    mapper = FileMapper.from_offloading_spec("", spec, config.cache.blocks_per_chunk, parallel_agnostic=True)
-    return {
-        # `_model` names the model.
-        "run": {name: value for name, value in mapper.get_run_config().items() if name != "model_name"},
-        "rank": mapper.rank,
-        "groups": config.groups,
-        "layout": config.kv_cache_layout,
-        "bytes": chunk_bytes,
-    }
+def draft_of(config: Any) -> tuple[Any, Any] | None:
+    """The `ModelConfig` and `LoadConfig` of the draft model. Speculation by n-grams has no such model."""
+    speculation = config.speculative_config
+    if speculation is None or speculation.draft_model_config in (None, config.model_config):
+        return None
+    return speculation.draft_model_config, speculation.draft_load_config or config.load_config
 
 
-def _model(model: Any, load: Any, salt: str) -> dict[str, Any]:
+def _model(model: Any, load: Any) -> dict[str, Any]:
     fields = _fields_except(model, _HARMLESS_IN_MODEL)
     # vLLM has applied `--hf-overrides` to this.
     fields["architecture"] = plain(model.hf_config)
-    fields["weights"] = _weights(model, salt)
     if not _ROPES_FOR_ANY_LENGTH.issuperset(_rope_types(fields["architecture"])):
         fields["max_model_len"] = model.max_model_len
     if load.load_format not in _PLAIN_LOADERS:
         fields["loader"] = [load.load_format, load.model_loader_extra_config]
     if load.load_format == "dummy":
         fields["seed"] = model.seed
+    fields["ignored files"] = load.ignore_patterns
     fields["multimodal"] = _fields_that_are_set(model.multimodal_config, _RELEVANT_IN_MULTIMODAL)
     if scales := getattr(model.multimodal_config, "mm_encoder_fp8_scale_path", None):
         fields["encoder_scales"] = fingerprint(scales) or scales
     return fields
 
 
-def _draft(config: Any, salt: str) -> dict[str, Any] | None:
-    """A chunk also holds the KV of a draft model's layers. Speculation by n-grams has no such model."""
-    speculation = config.speculative_config
-    if speculation is None or speculation.draft_model_config in (None, config.model_config):
+def _draft(config: Any) -> dict[str, Any] | None:
+    """A chunk also holds the KV of a draft model's layers."""
+    draft = draft_of(config)
+    if draft is None:
         return None
-    load = speculation.draft_load_config or config.load_config
-    settings = _fields_that_are_set(speculation, ("attention_backend", "kv_cache_dtype", "method"))
-    return {"model": _model(speculation.draft_model_config, load, salt), **settings}
+    settings = _fields_that_are_set(config.speculative_config, ("attention_backend", "kv_cache_dtype", "method"))
+    return {"model": _model(*draft), **settings}
 
 
-def _weights(model: Any, salt: str) -> object:
-    """Identifies the weights: by their commit on Hugging Face, or else by the user's `salt`, or else by a hash."""
-    # Online, vLLM resolves the revision. Offline, it replaces the name by a path in the cache.
-    if commit := getattr(model.revision, "resolved", None):
-        return HubModel(model.model, commit)
-    if cached := hub_model(model.model):
-        return cached
-    if salt:
-        # `identity` adds the salt itself. It stands in for the hash, so the weights need not be read.
-        return [model.model, model.revision, None]
-    content = fingerprint(model.model)
-    if content is None:
-        _logger.warning(
-            "Quarry knows the model %r only by its name, so other weights of that name would share its blocks. "
-            'Set "salt" in the settings of the tier.',
-            model.model,
-        )
-    return [model.model, model.revision, content]
+def _encoding(cache: Any, kv_cache_config: Any) -> list[Any] | None:
+    """How quantized KV is stored. One setting gives other bytes on other cards.
+
+    MI300 stores `fp8` as `e4m3fnuz` and other cards as `e4m3fn`, and B200 rearranges the scales of NVFP4.
+    """
+    dtypes = [spec.dtype for spec in _layer_specs(kv_cache_config) if hasattr(spec, "dtype")]
+    if cache.cache_dtype in _UNQUANTIZED and all(dtype.itemsize > 1 for dtype in dtypes):
+        return None
+    return [cache.cache_dtype, current_platform.fp8_dtype(), current_platform.get_device_capability()]
+
+
+def _layer_specs(kv_cache_config: Any) -> Iterator[Any]:
+    for group in kv_cache_config.kv_cache_groups:
+        # Before 0.35, a group has one spec, which may consist of those of its layers.
+        spec = getattr(group, "kv_cache_spec", group)
+        yield from spec.kv_cache_specs.values() if hasattr(spec, "kv_cache_specs") else [spec]
+
+
+def _stages(parallel: Any, kv_cache_config: Any) -> object:
+    """Which layers each stage of a pipeline has. The splits 5,7 and 7,5 give chunks of the same size."""
+    if parallel.pipeline_parallel_size == 1:
+        return None
+    # Before 0.35, the scheduler does not see the stages. Only this variable changes vLLM's own split.
+    if not hasattr(kv_cache_config, "pipeline_stages"):
+        return envs.VLLM_PP_LAYER_PARTITION
+    return [stage.layers for stage in kv_cache_config.pipeline_stages]
 
 
 def _rope_types(architecture: Mapping[Any, Any]) -> Iterator[str]:

@@ -1,28 +1,33 @@
-"""The keys of vLLM's chunks. They name the engine's configuration, and follow its weight updates.
+"""The identity of a vLLM engine in the keys of its chunks. It names the configuration, and follows the weights.
 
-vLLM's key adds the tokens, the cache group, the LoRA adapter's name and path, and the request's salt.
+vLLM does not tell a connector of an update, so the hooks at the end of this file observe its methods and report to
+`Weights`. Without evidence of the weights behind the cached KV, `Weights` supplies a random private tag. The tag goes
+into the keys, so that no other engine finds those chunks. `Loras` does the same for the requests that use a LoRA
+adapter.
 
-vLLM does not tell a tier of an update, so the hooks at the end of this file observe its methods and report to
-`Weights`. While the version does not identify the weights behind the cached KV, `Weights` supplies a random private
-tag. The tag goes into the keys, so that no other engine finds those chunks. `Loras` does the same for the
-requests that use a LoRA adapter.
+The tier and the connector for LMCache share this file, so it must import under the releases of both.
 """
 
 import hashlib
-import json
+import logging
+import time
+from collections.abc import Mapping
 from typing import Any
-from weakref import WeakSet
+from weakref import WeakSet, ref
+
+from vllm.v1.engine.core import EngineCoreProc
 
 from ..errors import ConfigurationError
 from .hooks import Call, Hooks
-from .vllm_compat import ReqContext
+from .identity import Identity
+from .vllm_evidence import examine_files, locations, starting_core, sum_workers
 from .vllm_loras import Loras
-from .weights import UNVERSIONED, Weights, run_name
+from .weights import UNVERSIONED, Advice, Weights, name_setting
 
 HOOKS = Hooks()
 
 _CORE = "vllm.v1.engine.core:EngineCore"
-_CONNECTOR = "vllm.distributed.kv_transfer.kv_connector.v1.offloading_connector:OffloadingConnector"
+_SCHEDULER = "vllm.v1.core.sched.scheduler:Scheduler"
 # These methods of a worker keep its weights. Any other may change them, as those of a trainer's extension do.
 _HARMLESS_RPCS = {
     # Queries.
@@ -37,51 +42,108 @@ _HARMLESS_RPCS = {
     # Saving the weights, and connecting to a trainer.
     *("init_weight_transfer_engine", "save_sharded_state", "save_tensorized_model", "shutdown_weight_transfer_engine"),
 }
-# These are meant to change the weights, so a warning does not suggest listing them as harmless.
-_UPDATES = {
-    *("finish_weight_update", "reload_weights", "reset_weights", "start_draft_weight_update", "start_weight_update"),
-    "update_weights",
-}
 _SLEEP_LEVELS_THAT_KEEP_WEIGHTS = (0, 1)
+_ADVICE = Advice(
+    to_name='Set Quarry\'s setting "salt" to a name for the weights, and change it whenever they change.',
+    to_version="Send a new weight_version with each update, or POST /update_weight_version after it.",
+    to_flush="Reset its prefix cache.",
+)
+
+_logger = logging.getLogger("quarry_store.keys")
 
 
 class Keys:
-    """The keys of one tier. `identity` is the plain description of its engine, and the user's settings follow it."""
+    """The keys of one connector. Construct it within the connector's constructor.
+
+    `config` is the engine's `VllmConfig`, `label` and `parts` are those of its `Identity`, and the user's settings
+    follow. `has_cpu_tier` says whether the connector keeps KV under vLLM's own keys, which do not name the weights.
+    """
 
     def __init__(
-        self, engine_id: str, identity: object, training_run: object = None, harmless_rpcs: object = None
+        self,
+        config: Any,
+        label: str,
+        parts: Mapping[str, object],
+        *,
+        has_cpu_tier: bool,
+        salt: object = None,
+        training_run: object = None,
+        harmless_rpcs: object = None,
     ) -> None:
-        self.engine_id = engine_id
-        self.version = UNVERSIONED
-        self.weights = Weights(
-            UNVERSIONED,
-            "Send a new weight_version with each update, or POST /update_weight_version after it.",
-            "Reset its prefix cache, including the connector's.",
-        )
-        self.loras = Loras()
+        self._salt = name_setting("salt", salt)
+        self._run = name_setting("training_run", training_run)
         self.harmless_rpcs = _HARMLESS_RPCS | _method_names(harmless_rpcs)
+        self.has_cpu_tier = has_cpu_tier
+        self.version = UNVERSIONED
         self.holds_kv = False
         """Whether the engine has seen a request since its caches were last reset."""
-        self._run = run_name(training_run)
-        self._identity = json.dumps(identity, sort_keys=True)
-        self._digests: dict[tuple[str | None, ...], bytes] = {}
+        self.loras = Loras()
+        self._identity = Identity(label, parts)
+        self._location = repr(locations(config))
+        self.weights = Weights(examine_files(config), _ADVICE, is_named=bool(self._salt), has_run=bool(self._run))
+
+        core = starting_core()
+        # The core owns the connector, and must be freed with its model.
+        self._core = ref(core) if core else lambda: None
+        # A `MultiConnector` gives each of its connectors a copy of the configuration.
+        self.config = core.vllm_config if core else config
+        self._cause = "at the start"
+        if self.weights.needs_sum or (core and _is_in_process(core)):
+            self._sum()
+        self._model_digest()
         _instances.add(self)
 
-    def prefix(self, request: ReqContext) -> bytes:
-        """Precedes the key of each chunk that the engine computes now for this request."""
+    def digest(self, request_id: str) -> bytes:
+        """Identifies the weights and the configuration that compute this request's KV now."""
         digest = self._model_digest()
-        if lora := self.loras.tag(request.req_id):
+        if lora := self.loras.tag(request_id):
             digest = hashlib.sha256(digest + lora.encode()).digest()
-        return b"vllm/" + digest
+        return digest
+
+    def begin_update(self, core: Any, method: str) -> None:
+        """A call of the workers is about to run, and may change the weights."""
+        if self.weights.lacks_baseline and not core.model_executor.is_sleeping:
+            self._cause = f"before the call {method!r}"
+            self._sum()
+        self._cause = f"after the call {method!r}"
+        self.weights.begin_update(self.version, holds_kv=self.holds_kv)
+
+    def doubt(self, event: str) -> None:
+        """An event suggests that a trainer has written to the model by itself."""
+        self._cause = f"after {event}"
+        self.weights.doubt(holds_kv=self.holds_kv)
+
+    def prepare_step(self, scheduler: Any) -> None:
+        """Sums the tensors if that is due, and the scheduler's next step may compute KV."""
+        running, waiting = scheduler.get_request_counts()
+        # A paused engine may be in the middle of an update, and a sleeping one has no tensors to read.
+        core = self._core()
+        will_compute = running or (waiting and not (core and core.is_scheduler_paused()))
+        if will_compute:
+            self.holds_kv = True
+            if self.weights.needs_sum and not (core and core.model_executor.is_sleeping):
+                self._sum()
+        # This logs when sharing begins or ends.
+        self._model_digest()
+
+    def _sum(self) -> None:
+        began = time.monotonic()
+        tensors = sum_workers(self._core())
+        self.weights.record_sum(tensors)
+        if tensors.content:
+            _logger.info("Quarry summed the model's tensors %s, in %.2f s.", self._cause, time.monotonic() - began)
 
     def _model_digest(self) -> bytes:
-        state: tuple[str | None, ...] = self.version, self.weights.private_tag(self.version, self._run)
-        # Until their first update, all runs share the chunks of their base model.
-        if self.version != UNVERSIONED:
-            state += (self._run,)
-        if state not in self._digests:
-            self._digests = {state: hashlib.sha256(json.dumps([self._identity, state]).encode()).digest()}
-        return self._digests[state]
+        sharing = self.weights.sharing(self.version)
+        has_version = self.version != UNVERSIONED
+        return self._identity.digest(
+            sharing,
+            salt=self._salt,
+            version=self.version if has_version else None,
+            # Until their first update, all runs share the chunks of their base model.
+            training_run=self._run if has_version else None,
+            location=self._location if sharing.is_named else None,
+        )
 
 
 def _method_names(setting: object) -> set[str]:
@@ -97,35 +159,19 @@ _instances: WeakSet[Keys] = WeakSet()
 
 def _keys_of(vllm_config: Any) -> list[Keys]:
     """A process may run several engines."""
-    transfer = vllm_config.kv_transfer_config
-    if transfer is None:
-        return []
-    ids = {transfer.engine_id, *_inner_ids(transfer.kv_connector_extra_config)}
-    return [keys for keys in _instances if keys.engine_id in ids]
+    return [keys for keys in _instances if keys.config is vllm_config]
 
 
-def _inner_ids(extra_config: dict[str, Any]) -> list[str | None]:
-    """The connectors of a `MultiConnector` can have their own IDs, and can be `MultiConnector`s themselves."""
-    ids = []
-    for connector in extra_config.get("connectors", ()):
-        ids += [connector.get("engine_id"), *_inner_ids(connector.get("kv_connector_extra_config", {}))]
-    return ids
+def _is_in_process(core: Any) -> bool:
+    """Whether the engine runs in the user's own process, whose code can write to the model without any call."""
+    return not isinstance(core, EngineCoreProc)
 
 
 def _report_call(core: Any, method: str) -> None:
     """Counts a call of the workers as an update, unless it is known to be harmless."""
-    note = ""
-    if method not in _UPDATES:
-        note = (
-            f"The call {method!r} on its workers counts as a weight update. "
-            'If it keeps the weights, list it in Quarry\'s setting "harmless_rpcs".'
-        )
-
-    # The scheduler does not run during the call, so the end of the update can be reported with its start.
     for keys in _keys_of(core.vllm_config):
         if method not in keys.harmless_rpcs:
-            keys.weights.begin_update(keys.version, note)
-            keys.weights.end_update(holds_kv=keys.holds_kv or core.scheduler.get_request_counts()[0] > 0)
+            keys.begin_update(core, method)
 
 
 @HOOKS.before(_CORE, "collective_rpc")
@@ -153,22 +199,55 @@ def _sleep(call: Call) -> None:
 @HOOKS.after(_CORE, "set_weight_version")
 def _set_version(call: Call) -> None:
     for keys in _keys_of(call.target.vllm_config):
-        keys.version = call.arguments["weight_version"]
+        if keys.version != call.arguments["weight_version"]:
+            keys.version = call.arguments["weight_version"]
+            keys.doubt("a new version")
+
+
+@HOOKS.before(_CORE, "reset_prefix_cache")
+def _begin_reset(call: Call) -> None:
+    """A trainer that shares the model's memory leaves no other trace. An earlier call may have given it that memory."""
+    for keys in _keys_of(call.target.vllm_config):
+        if _is_in_process(call.target) or keys.weights.may_have_changed:
+            keys.doubt("a reset of the caches")
+            # Trainers often reset only the GPU's cache. The CPU tier would then serve KV of the old weights.
+            if keys.has_cpu_tier:
+                call.arguments["reset_connector"] = True
 
 
 @HOOKS.after(_CORE, "reset_prefix_cache")
-def _reset(call: Call) -> None:
-    if call.result and call.arguments["reset_connector"]:
-        for keys in _keys_of(call.target.vllm_config):
+def _end_reset(call: Call) -> None:
+    for keys in _keys_of(call.target.vllm_config):
+        # This hook sees the caller's arguments, and not those of `_begin_reset`.
+        has_reset_connector = call.arguments["reset_connector"] or keys.weights.may_have_changed
+        if call.result and (has_reset_connector or not keys.has_cpu_tier):
             keys.holds_kv = False
             keys.weights.flush()
             keys.loras.flush()
 
 
-@HOOKS.before(_CONNECTOR, "on_new_request")
+@HOOKS.before(_CORE, "add_request")
+def _leave_idleness(call: Call) -> None:
+    """The user's code has run since the last request ended."""
+    core = call.target
+    if _is_in_process(core) and not core.scheduler.has_unfinished_requests():
+        for keys in _keys_of(core.vllm_config):
+            keys.doubt("a time without requests")
+
+
+@HOOKS.before(_SCHEDULER, "schedule")
+def _prepare_step(call: Call) -> None:
+    for keys in _keys_of(call.target.vllm_config):
+        keys.prepare_step(call.target)
+
+
+@HOOKS.before(_SCHEDULER, "add_request")
 def _add_request(call: Call) -> None:
-    for keys in _keys_of(call.target._vllm_config):
-        keys.loras.add_request(call.arguments["request"])
+    request = call.arguments["request"]
+    # A streaming request is added again with each further input.
+    if request.request_id not in call.target.requests:
+        for keys in _keys_of(call.target.vllm_config):
+            keys.loras.add_request(request)
 
 
 @HOOKS.before(_CORE, "add_lora")

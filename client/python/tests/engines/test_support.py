@@ -20,6 +20,9 @@ Install = Callable[[str], Engine]
 def install(monkeypatch: pytest.MonkeyPatch) -> Install:
     def install(version: str) -> Engine:
         class Core:
+            def __init__(self) -> None:
+                self._weights = None
+
             def update(self, name: str, *, is_draft: bool = False) -> str:
                 if not name:
                     raise ValueError("no name")
@@ -53,7 +56,7 @@ def test_an_untested_release_starts_with_a_warning_only_if_it_has_the_calls(
     with pytest.raises(ConfigurationError, match=r"0\.34 to 0\.36.*'reload'"), engine.importing("engine:Core.reload"):
         pass
     assert not caplog.text
-    with engine.importing("engine:Core.update"):
+    with engine.importing("engine:Core.update", "engine:Core._weights"):
         pass
     assert f"but not with {version}" in caplog.text
 

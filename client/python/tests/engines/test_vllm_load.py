@@ -142,7 +142,7 @@ def test_a_hit_that_the_scheduler_skips_is_loaded_except_after_a_reset(
     assert engine.tier.client.stats().loads.blocks == chunks
 
     if is_reset:
-        engine.update("1")
+        engine.update(1)
     engine.scheduler.set_pause_state(PauseState.UNPAUSED)
     assert engine.finish(request) == chunks * BLOCK_TOKENS
 

@@ -10,7 +10,6 @@ from vllm.config import LoRAConfig
 from vllm.lora.request import LoRARequest
 from vllm.v1.request import Request
 
-from quarry_store._engines.vllm_compat import ReqContext
 from vllm_rig import CHUNK_TOKENS, Engine, Start, folder, start
 
 __all__ = ["folder", "start"]
@@ -119,14 +118,14 @@ def test_the_commit_names_a_lora_from_a_hub(serve: Start, tmp_path: Path, monkey
     assert [reused(digit * 40) for digit in "aba"] == [0, 0, HIT]
 
 
-def test_a_finished_request_keeps_its_prefix_and_a_snapshot_needs_none(serve: Start, tmp_path: Path) -> None:
+def test_a_finished_request_keeps_its_digest_and_a_snapshot_needs_none(serve: Start, tmp_path: Path) -> None:
     engine = serve()
-    prefix = engine.tier._keys.prefix
-    local = ReqContext(add(engine, train(tmp_path, b"first")))
-    snapshot = ReqContext(add(engine, LoRARequest("hub", 2, f"/hub/models--org--sql/snapshots/{'a' * 40}")))
-    before = prefix(local)
-    assert before != prefix(snapshot) == prefix(ReqContext("without a LoRA"))
+    digest = engine.tier._keys.digest
+    local = add(engine, train(tmp_path, b"first"))
+    snapshot = add(engine, LoRARequest("hub", 2, f"/hub/models--org--sql/snapshots/{'a' * 40}"))
+    before = digest(local)
+    assert before != digest(snapshot) == digest("without a LoRA")
 
-    engine.finish(local.req_id)
+    engine.finish(local)
     gc.collect()
-    assert prefix(local) == before
+    assert digest(local) == before

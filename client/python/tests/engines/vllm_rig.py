@@ -3,10 +3,13 @@
 import json
 import os
 import shlex
+import time
 import uuid
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack
+from itertools import islice
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock, patch
 
@@ -22,6 +25,7 @@ from vllm.config import (
     DeviceConfig,
     KVTransferConfig,
     ModelConfig,
+    ParallelConfig,
     SchedulerConfig,
     VllmConfig,
 )
@@ -34,7 +38,7 @@ from vllm.v1 import kv_cache_interface
 from vllm.v1.core import kv_cache_planning, kv_cache_utils
 from vllm.v1.core.sched.scheduler import Scheduler
 from vllm.v1.core.single_type_kv_cache_manager import FullAttentionManager, SlidingWindowManager
-from vllm.v1.engine.core import EngineCore
+from vllm.v1.engine.core import EngineCore, EngineCoreProc
 from vllm.v1.outputs import KVConnectorOutput, ModelRunnerOutput
 from vllm.v1.request import Request
 from vllm.v1.structured_output import StructuredOutputManager
@@ -52,8 +56,10 @@ BLOCK_TOKENS = 16
 CHUNK_TOKENS = 4 * BLOCK_TOKENS
 CHUNK_BYTES = 3 * MIB
 GPU_BYTES = 1024 * MIB
+LOADED_WEIGHTS = 0
 # Four chunks, and the last token, which vLLM always computes.
 PROMPT = range(4 * CHUNK_TOKENS + 1)
+HIT = 4 * CHUNK_TOKENS
 
 
 def attention(*, heads: int = 8, head_size: int = 128, dtype: torch.dtype = torch.bfloat16, **window: int) -> Any:
@@ -96,9 +102,36 @@ def documented_config(cpu_chunks: int, settings: dict[str, object], connector: d
     return config
 
 
-def new_scheduler(
-    model: ModelConfig, layers: Layers, transfer: KVTransferConfig | None, adjust: Adjust, gpu_bytes: int = GPU_BYTES
-) -> Scheduler:
+def new_executor(config: VllmConfig) -> Mock:
+    """Each of its `models` belongs to one rank."""
+    models = [torch.nn.Linear(4, 4, bias=False).requires_grad_(False) for _ in range(config.parallel_config.world_size)]
+    for model in models:
+        model.weight.fill_(LOADED_WEIGHTS)
+    workers = [SimpleNamespace(vllm_config=config, get_model=Mock(return_value=it)) for it in models]
+
+    def call(method: Any, *_: object) -> list[object]:
+        return [method(worker) if callable(method) else None for worker in workers]
+
+    return Mock(models=models, is_sleeping=False, collective_rpc=Mock(side_effect=call))
+
+
+def construct(self: EngineCore, config: VllmConfig, cache: Any) -> None:
+    """Replaces the constructor, which would start workers. The adapter finds the core by the name `self`."""
+    self.vllm_config, self.model_executor = config, new_executor(config)
+    self.scheduler = Scheduler(config, cache, StructuredOutputManager(config), BLOCK_TOKENS, BLOCK_TOKENS)
+
+
+def new_core(
+    model: ModelConfig,
+    layers: Layers,
+    transfer: KVTransferConfig | None,
+    adjust: Adjust,
+    gpu_bytes: int = GPU_BYTES,
+    *,
+    stages: Sequence[int] = (),
+    is_in_process: bool = False,
+) -> EngineCore:
+    """`stages` has the number of layers in each stage of a pipeline."""
     config = VllmConfig(
         model_config=model,
         device_config=DeviceConfig("cpu"),
@@ -114,6 +147,9 @@ def new_scheduler(
     adjust(config)
     worker = {f"model.layers.{index}.attn": layer for index, layer in enumerate(layers)}
     workers = [worker] * config.parallel_config.world_size
+    if stages:
+        rest = iter(worker.items())
+        workers = [dict(islice(rest, count)) for count in stages]
     groups = kv_cache_planning.get_global_kv_cache_groups(config, workers)
     plan = config, workers, [gpu_bytes] * len(workers), groups
     if VLLM.is_before((0, 36)):
@@ -123,23 +159,26 @@ def new_scheduler(
     cache.hash_block_size = cache.cache_hit_alignment_tokens = BLOCK_TOKENS
     config.cache_config.num_gpu_blocks = cache.num_blocks
     kv_cache_utils.init_none_hash(sha256)
-    return Scheduler(config, cache, StructuredOutputManager(config), BLOCK_TOKENS, BLOCK_TOKENS)
+    core = object.__new__(EngineCore if is_in_process else EngineCoreProc)
+    construct(core, config, cache)
+    return core
 
 
 class Engine:
     """A scheduler, and a worker that derives each chunk's bytes from its key and checks all that it receives."""
 
-    def __init__(self, scheduler: Scheduler) -> None:
-        self.scheduler = scheduler
+    def __init__(self, core: EngineCore) -> None:
+        self.core = core
+        scheduler = self.scheduler = core.scheduler
         if scheduler.connector:
             self.connector = scheduler.connector.connector_scheduler
             self.manager = self.connector.manager
             (self.tier,) = self.manager.secondary_tiers
         self.stored: list[bytes] = []
         self.cached_tokens: dict[str, int] = {}
-        # The constructor would start workers.
-        self.core = EngineCore.__new__(EngineCore)
-        self.core.vllm_config, self.core.scheduler, self.core.model_executor = scheduler.vllm_config, scheduler, Mock()
+
+    def wait_for_files(self) -> None:
+        self.tier._keys.weights._files.result(60)
 
     def request(self, prompt: Iterable[int], reply_tokens: int = 1) -> Request:
         hasher = kv_cache_utils.get_request_block_hasher(BLOCK_TOKENS, sha256, 0)
@@ -148,7 +187,7 @@ class Engine:
 
     def add(self, prompt: Iterable[int] = PROMPT) -> str:
         request = self.request(prompt)
-        self.scheduler.add_request(request)
+        self.core.add_request(request)
         return request.request_id
 
     def step(self) -> bool:
@@ -181,9 +220,15 @@ class Engine:
     def run(self, prompt: range = PROMPT) -> int | None:
         return self.finish(self.add(prompt))
 
-    def update(self, version: str | None = None) -> None:
-        for method in ("start_weight_update", "update_weights", "finish_weight_update"):
+    def write(self, weights: int, rank: int = -1) -> None:
+        """Changes the model without any call of the engine."""
+        self.core.model_executor.models[rank].weight[-1, -1] = weights
+
+    def update(self, weights: int, version: str | None = None) -> None:
+        for method in ("start_weight_update", "update_weights"):
             self.core.collective_rpc(method)
+        self.write(weights)
+        self.core.collective_rpc("finish_weight_update")
         if version:
             self.core.set_weight_version(version)
 
@@ -216,11 +261,15 @@ def model_config(folder: Path, **options: object) -> ModelConfig:
     return ModelConfig(str(folder), **defaults | options)
 
 
-def write_model(folder: Path) -> Path:
-    """A model without weights."""
+def write_model(folder: Path, weights: bytes = b"weights") -> Path:
+    """A model whose file of weights is never loaded."""
+    folder.mkdir(exist_ok=True)
+    (folder / "pytorch_model.bin").write_bytes(weights)
     config = {"model_type": "llama", "architectures": ["EmptyForCausalLM"], "num_key_value_heads": 8}
     (folder / "config.json").write_text(json.dumps(config | {"max_position_embeddings": 1 << 18}))
     ModelRegistry.register_model("EmptyForCausalLM", EmptyForCausalLM)
+    # An engine that starts within a tick of the file system's clock takes the files for changed.
+    time.sleep(0.02)
     return folder
 
 
@@ -243,17 +292,37 @@ def start(folder: Path, cluster: LocalCluster, namespace: Namespace) -> Iterator
             model: dict[str, object] | None = None,
             connector: dict[str, object] | None = None,
             adjust: Adjust = lambda _: None,
+            path: Path = folder,
+            stages: Sequence[int] = (),
+            is_in_process: bool = False,
+            waits_for_files: bool = True,
             **settings: object,
         ) -> Engine:
             defaults = {"cluster": str((own_cluster or cluster).file), "budget": 30, "extra_wait": 60}
             if own_cluster is None:
                 defaults["namespace"] = namespace.name
             transfer = documented_config(cpu_chunks, defaults | settings, connector or {})
-            scheduler = new_scheduler(model_config(folder, **model or {}), layers, transfer, adjust, gpu_bytes)
-            cleanup.callback(scheduler.shutdown)
-            return Engine(scheduler)
+            config = model_config(path, **model or {})
+            core = new_core(config, layers, transfer, adjust, gpu_bytes, stages=stages, is_in_process=is_in_process)
+            cleanup.callback(core.scheduler.shutdown)
+            engine = Engine(core)
+            if waits_for_files:
+                engine.wait_for_files()
+            return engine
 
         yield start
+
+
+def setting(section: str, name: str, value: object) -> Adjust:
+    """Sets a value that vLLM would accept only with a GPU or from a model hub."""
+    return lambda config: setattr(getattr(config, section), name, value)
+
+
+def tensor_parallel(size: int, *, canonical: bool) -> dict[str, object]:
+    def adjust(config: VllmConfig) -> None:
+        config.parallel_config = ParallelConfig(tensor_parallel_size=size, distributed_executor_backend="mp")
+
+    return {"adjust": adjust, "layers": [attention(heads=8 // size)] * 12, "connector": {"canonical_layout": canonical}}
 
 
 def spy(engine: Engine, method: str) -> AbstractContextManager[Mock]:
