@@ -14,14 +14,15 @@ from itertools import compress
 from typing import Any
 
 from ._engines.faults import contained
-from ._engines.lmcache_compat import CALLS, LMCACHE, remote_memory_tags, serde_config
+from ._engines.lmcache_compat import LMCACHE, remote_memory_tags, serde_config
 from ._engines.lmcache_keys import Keys
+from ._engines.lmcache_members import ADAPTER_MEMBERS, check_members
 from ._engines.lmcache_tasks import Result, Tasks, Work
 from .blocks import BlockClient, Outcome, memory_at
 from .errors import ConfigurationError
 from .prometheus import export
 
-with LMCACHE.importing(*CALLS):
+with LMCACHE.importing():
     from lmcache.lmcache_native import Bitmap
     from lmcache.v1.distributed.api import MemoryLayoutDesc, ObjectKey
     from lmcache.v1.distributed.internal_api import L1MemoryDesc, L2StoreResult
@@ -31,6 +32,8 @@ with LMCACHE.importing(*CALLS):
     from ._engines.lmcache_admission import Admission
     from ._engines.lmcache_repairs import Repairs
     from ._engines.lmcache_server import Server
+
+    check_members(ADAPTER_MEMBERS)
 
 __all__ = ["QuarryL2Adapter"]
 
@@ -56,7 +59,7 @@ class QuarryL2Adapter(L2AdapterInterface):
             super().__init__()
             serde = serde_config()
             server = Server.of_caller()
-            self._keys = Keys(settings.get("salt"), serde)
+            self._keys = Keys(settings.get("namespace") or "kv", settings.get("salt"), serde)
             # The lazy allocator also reserves its final size at once. LMCache closes its adapters before it frees L1.
             l1 = memory_at(l1_memory_desc.ptr, l1_memory_desc.size, l1_memory_desc)
         self._client = BlockClient.from_config(settings, others=["salt"], lease_hits=True)
@@ -87,6 +90,13 @@ class QuarryL2Adapter(L2AdapterInterface):
         return self._loads.fileno()
 
     def submit_store_task(self, keys: list[ObjectKey], objects: list[MemoryObj]) -> int:
+        # One task may have the chunks of several requests.
+        shared = list(map(self._is_shared, keys))
+        if not any(shared):
+            # LMCache would log every key of a failed store.
+            return self._stores.skip([True] * len(keys))
+        keys, objects = list(compress(keys, shared)), list(compress(objects, shared))
+
         def prepare() -> Work | None:
             if not all(map(self._keys.layout, keys, objects)):
                 # No lookup could find these chunks.
@@ -105,8 +115,11 @@ class QuarryL2Adapter(L2AdapterInterface):
     def submit_lookup_and_lock_task(
         self, keys: list[ObjectKey], group_layout_descs: dict[int, MemoryLayoutDesc]
     ) -> int:
-        def prepare() -> Work:
+        def prepare() -> Work | None:
             self._keys.record_layouts(keys, group_layout_descs)
+            # All keys of a lookup belong to one request.
+            if not all(map(self._keys.is_shared, keys)):
+                return None
             return Work(self._client.lookup(map(self._keys.of, keys)), partial(self._repair, keys))
 
         return self._lookups.submit(len(keys), prepare)
@@ -127,6 +140,7 @@ class QuarryL2Adapter(L2AdapterInterface):
 
     @contained()
     def submit_touch(self, keys: list[ObjectKey]) -> None:
+        keys = list(filter(self._keys.is_shared, keys))
         self._client.touch(map(self._keys.of, keys))
         if self._repairs and (doubtful := self._repairs.doubtful(keys)):
             self._check(doubtful)
@@ -161,6 +175,10 @@ class QuarryL2Adapter(L2AdapterInterface):
     @contained()
     def close(self) -> None:
         self._client.close()
+
+    @contained(lambda *_: False)
+    def _is_shared(self, key: ObjectKey) -> bool:
+        return self._keys.is_shared(key)
 
     def _check(self, keys: list[ObjectKey]) -> None:
         """Looks up chunks that LMCache has used without asking Quarry."""

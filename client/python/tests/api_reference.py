@@ -47,6 +47,7 @@ PLUGINS = {
     "QuarryWriter": ["checkpoint_id", "wait_for_origin"],
     "QuarryCallback": ["download"],
     "QuarryL2Adapter": [],
+    "QuarryLMCacheConnector": [],
     "QuarryStorage": [],
     "QuarryTier": [],
 }

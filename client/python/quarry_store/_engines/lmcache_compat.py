@@ -8,7 +8,8 @@ import inspect
 from functools import cache
 from typing import Any
 
-from .releases import Engine
+from ..errors import ConfigurationError
+from .releases import Engine, parse_release
 
 LMCACHE = Engine(
     name="LMCache",
@@ -18,17 +19,20 @@ LMCACHE = Engine(
     why_not_older="plan their lookups and loads in another way, which the adapter is not tested with",
 )
 
-# The adapter checks at its import that LMCache has these.
-CALLS = (
-    "lmcache.lmcache_native:Bitmap.batched_set",
-    "lmcache.v1.distributed.l2_adapters.config:L2AdapterConfigBase.serde_config",
-    "lmcache.v1.memory_management:MemoryObj.data_ptr",
-    "lmcache.v1.memory_management:MemoryObj.get_dtypes",
-    "lmcache.v1.memory_management:MemoryObj.get_shapes",
-    "lmcache.v1.memory_management:MemoryObj.get_size",
-)
-
+_VLLM_NEWEST = (0, 33)
 _KNOWN_KEY_FIELDS = ("chunk_hash", "model_name", "kv_rank", "object_group_id", "cache_salt")
+
+
+def check_vllm() -> None:
+    """Refuses a vLLM in which LMCache's connector would fail at its import, or during the first request."""
+    from vllm import __version__
+
+    release = parse_release(__version__)
+    if LMCACHE.is_tested and release and release[:2] > _VLLM_NEWEST:
+        raise ConfigurationError(
+            f"the connector of LMCache {LMCACHE.version} does not work in vLLM {__version__}: "
+            "install vLLM 0.33, or use Quarry's own tier for vLLM"
+        )
 
 
 def remote_memory_tags() -> Any:

@@ -1,7 +1,10 @@
 """The keys of LMCache's chunks. They contain all that LMCache shows to an adapter and that changes a chunk's bytes.
 
 A chunk's layout is the shapes and dtypes of its tensors. A serde is LMCache's optional encoding of stored chunks, such
-as encryption. The salt is the user's name for the weights, and L1 is LMCache's own cache in host memory.
+as encryption. L1 is LMCache's own cache in host memory.
+
+A chunk enters Quarry only if its key stands for its weights: by a digest from Quarry's connector, or by the salt, which
+is the user's name for them. Other chunks are private, and stay in L1.
 """
 
 import hashlib
@@ -12,7 +15,10 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from .identity import Identity
 from .lmcache_compat import further_key_fields
+from .lmcache_marks import is_shared, marked_server
+from .weights import Sharing, name_setting
 
 if TYPE_CHECKING:
     import torch
@@ -21,8 +27,12 @@ if TYPE_CHECKING:
     from lmcache.v1.memory_management import MemoryObj
 
 _LAYOUTS_MAX = 4096
+_USE_THE_CONNECTOR = (
+    'In vLLM, set "kv_connector" to "QuarryLMCacheConnector" and "kv_connector_module_path" to '
+    '"quarry_store.lmcache_connector".'
+)
 
-_logger = logging.getLogger("quarry_store")
+_logger = logging.getLogger("quarry_store.keys")
 
 
 class Keys:
@@ -32,23 +42,23 @@ class Keys:
     assumes that a server has one layout per model at a time. A lock that spans a change ends after `lock_ttl`.
     """
 
-    def __init__(self, salt: object, serde: "SerdeConfig | None") -> None:
-        self._suffix: list[object] = []
-        if salt in (None, ""):
-            _logger.warning(
-                "LMCache's keys do not name the weights, their revision or quantization, overrides of the model's "
-                "configuration such as RoPE scaling, or vLLM's LoRA adapters. Servers that differ in these would "
-                'share chunks through Quarry and give wrong answers. Set "salt" in adapter_params to a name for the '
-                'weights and these settings, and send the name of the LoRA adapter as "cache_salt" with each request '
-                "that uses one."
-            )
-        else:
-            self._suffix.append(str(salt))
+    def __init__(self, namespace: str, salt: object, serde: "SerdeConfig | None") -> None:
+        self._salt = name_setting("salt", salt)
         self._is_serialized = serde is not None
-        if serde is not None:
-            self._suffix.append(_describe_serde(serde))
+        encoding = _describe_serde(serde) if serde is not None else {}
+        self._suffix = [part for part in (self._salt, encoding) if part]
+        Identity(f"namespace {namespace!r}", encoding).digest(Sharing("those of each engine"), salt=self._salt)
+        self._has_warned = False
         # Only the prefetch thread writes the layouts.
         self._layouts: OrderedDict[tuple[str, int, int], str] = OrderedDict()
+
+    def is_shared(self, key: "ObjectKey") -> bool:
+        if marked_server(key.model_name) is not None:
+            return is_shared(key.cache_salt)
+        if not self._has_warned:
+            self._has_warned = True
+            self._warn_of_unmarked(key.model_name)
+        return self._salt is not None
 
     def record_layouts(self, keys: "list[ObjectKey]", layouts: "Mapping[int, MemoryLayoutDesc]") -> None:
         for layout_key, group in {_layout_key(key): key.object_group_id for key in keys}.items():
@@ -64,10 +74,32 @@ class Keys:
         return _describe(chunk.get_shapes(), chunk.get_dtypes())
 
     def of(self, key: "ObjectKey", chunk: "MemoryObj | None" = None) -> str:
-        parts = ["lmcache", *_layout_key(key), self.layout(key, chunk), key.cache_salt, key.chunk_hash.hex()]
+        model, *place = _layout_key(key)
+        # The digest in a marked key covers the content of the weights, which engines may load from different paths.
+        server = marked_server(model)
+        parts: list[object] = ["lmcache", model if server is None else server, *place]
+        parts += [self.layout(key, chunk), key.cache_salt, key.chunk_hash.hex()]
         if further := further_key_fields(key):
             parts.append(further)
-        return json.dumps(parts + self._suffix)
+        return json.dumps([*parts, *self._suffix])
+
+    def _warn_of_unmarked(self, model: str) -> None:
+        if self._salt is None:
+            _logger.warning(
+                "This server shares no chunks of %r through Quarry, because the engine's connector does not identify "
+                'the weights. %s For another engine, set "salt" in adapter_params to a name for the weights and their '
+                "settings, and change it whenever they change.",
+                model,
+                _USE_THE_CONNECTOR,
+            )
+        else:
+            _logger.warning(
+                "Only the salt %r stands for the weights of %r and their settings. LMCache's connector for vLLM also "
+                "omits LoRA adapters, whose requests then need a cache_salt of their own. %s",
+                self._salt,
+                model,
+                _USE_THE_CONNECTOR,
+            )
 
 
 def _layout_key(key: "ObjectKey") -> tuple[str, int, int]:

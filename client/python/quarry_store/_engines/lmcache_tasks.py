@@ -58,6 +58,13 @@ class Tasks:
             self.signal()
         return task_id
 
+    def skip(self, ok: list[bool]) -> int:
+        """Returns the ID of a task that ends at once, without a job."""
+        task_id = next(self._ids)
+        self.put(task_id, Result(ok, 0))
+        self.signal()
+        return task_id
+
     def submit_aside(self, work: Work) -> None:
         """Starts a job of the adapter itself. It ends when LMCache next asks for results, and is not among them."""
         self._queue.submit(work.job, _Submitted(None, work))

@@ -1,13 +1,15 @@
 """The LMCache adapter, driven by LMCache's storage manager and configured from its docs page."""
 
+import ast
 import json
+import logging
 import os
 import re
 import select
 import shlex
 import zlib
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -26,8 +28,11 @@ from lmcache.v1.memory_management import MemoryObj
 from lmcache.v1.platform import current_device_spec
 from prometheus_client import REGISTRY
 
+import quarry_store
 from quarry_store import LocalCluster, Namespace
 from quarry_store._engines.lmcache_compat import LMCACHE
+from quarry_store._engines.lmcache_marks import VOID_SALT, mark, marked_server, salt_prefix, salt_suffix
+from quarry_store._engines.lmcache_members import ADAPTER_MEMBERS, CONNECTOR_MEMBERS, check_members
 from quarry_store.blocks import BlockClient, BlockStats, Queue
 from quarry_store.errors import ConfigurationError
 from quarry_store.lmcache import QuarryL2Adapter
@@ -50,10 +55,22 @@ def row(count: int, shape: MemoryLayoutDesc = SMALL, **fields: Any) -> GroupedOb
     return GroupedObjectKeys(keys, keys[0].object_group_id, shape)
 
 
+def marked(
+    count: int, path: str = "/models/qwen", weights: int = 1, server: int = 0, *, is_private: bool = False
+) -> GroupedObjectKeys:
+    """Chunks from Quarry's connector."""
+    salt = salt_prefix(payload(weights, 32), is_private=is_private) + salt_suffix(None)
+    return row(count, model_name=mark(path, server), cache_salt=salt)
+
+
 def content(key: ObjectKey, size: int) -> bytes:
     """Small integers in bfloat16, which survive FP8 and compress."""
-    numbers = torch.frombuffer(bytearray(payload(key, size // 2)), dtype=torch.uint8) % 8
+    numbers = torch.frombuffer(bytearray(payload(_without_path(key), size // 2)), dtype=torch.uint8) % 8
     return numbers.to(torch.bfloat16).view(torch.uint8).numpy().tobytes()
+
+
+def _without_path(key: ObjectKey) -> object:
+    return (key.cache_salt, key.chunk_hash) if marked_server(key.model_name) is not None else key
 
 
 class Server:
@@ -133,15 +150,18 @@ Start = Callable[..., Server]
 
 @pytest.fixture
 def start(cluster: LocalCluster, namespace: Namespace) -> Iterator[Start]:
-    with ExitStack() as cleanup:
+    servers: list[Server] = []
 
-        def start(own: LocalCluster | None = None, **options: Any) -> Server:
-            place = {"cluster": str(own.file)} if own else {"cluster": str(cluster.file), "namespace": namespace.name}
-            server = Server(**{"budget": 60, **place, **options})
-            cleanup.callback(server.manager.close)
-            return server
+    def start(own: LocalCluster | None = None, **options: Any) -> Server:
+        place = {"cluster": str(own.file)} if own else {"cluster": str(cluster.file), "namespace": namespace.name}
+        # Most tests use the keys of LMCache's own connectors, which need a salt.
+        servers.append(Server(**{"budget": 60, "salt": "weights-1", **place, **options}))
+        return servers[-1]
 
-        yield start
+    yield start
+    # Each storage manager waits about a second for its threads.
+    with ThreadPoolExecutor(8) as pool:
+        list(pool.map(lambda server: server.manager.close(), servers))
 
 
 def test_a_second_server_loads_all_ranks_and_groups_of_a_hybrid_model(start: Start) -> None:
@@ -164,25 +184,73 @@ def test_chunks_of_another_model_rank_group_salt_or_layout_are_separate(start: S
     assert reader.fetch(half) == reader.fetch(row(1)) == [1]
 
 
-def test_servers_share_chunks_only_with_the_same_salt_and_warn_without_one(
-    start: Start, caplog: pytest.LogCaptureFixture
+def test_marked_chunks_need_no_salt_and_are_shared_by_their_digest_whatever_the_path(start: Start) -> None:
+    assert start(salt=None).store(marked(2))
+    reader = start(salt=None)
+    assert reader.fetch(marked(2)) == reader.fetch(marked(2, "/elsewhere")) == [2]
+    assert reader.fetch(marked(2, weights=2)) == reader.fetch(marked(2, server=1)) == [0]
+    assert start(salt="1").fetch(marked(2)) == [0]
+
+
+def test_a_cache_salt_cannot_pass_for_the_mark(start: Start) -> None:
+    forged = row(1, model_name="/models/qwen", cache_salt=marked(1).keys[0].cache_salt)
+    for salt in (None, "1"):
+        assert start(salt=salt).store(forged)
+        assert start(salt=salt).fetch(marked(1)) == [0]
+
+
+@pytest.mark.parametrize(
+    ("salt", "chunks"),
+    [
+        (None, row(2)),
+        ("1", marked(2, is_private=True)),
+        ("1", row(2, model_name=mark("qwen", 0), cache_salt=VOID_SALT)),
+    ],
+    ids=["unmarked", "private", "void"],
+)
+def test_private_chunks_stay_in_l1(
+    start: Start, namespace: Namespace, salt: str | None, chunks: GroupedObjectKeys
 ) -> None:
+    server = start(salt=salt)
+    assert server.store(chunks)
+    assert (server.fetch(chunks), start(salt=salt).fetch(chunks)) == ([2], [0])
+    assert (server.stats().lookups.jobs, list(namespace.list())) == (0, [])
+
+
+def test_a_store_of_shared_and_private_chunks_takes_only_the_shared(start: Start) -> None:
+    server = start(salt=None)
+    assert server.store(replace(marked(2), keys=marked(3, is_private=True).keys + marked(2).keys))
+    assert (server.stats().stores.blocks, start(salt=None).fetch(marked(2))) == (2, [2])
+
+
+def test_unmarked_chunks_are_shared_only_under_the_same_salt(start: Start) -> None:
     assert start(salt="1").store(row(1))
     assert [start(salt=salt).fetch(row(1)) for salt in (1, "2", None)] == [[1], [0], [0]]
-    [warning] = [it.getMessage() for it in caplog.records if it.name == "quarry_store"]
-    for word in ("revision", "quantization", "RoPE", "LoRA", "cache_salt"):
-        assert word in warning
+
+
+@pytest.mark.parametrize(("salt", "words"), [(None, 'shares no chunks.*"salt"'), ("1", "LoRA.*cache_salt")])
+def test_the_log_has_the_identity_and_one_remedy_for_unmarked_chunks(
+    start: Start, namespace: Namespace, caplog: pytest.LogCaptureFixture, salt: str | None, words: str
+) -> None:
+    caplog.set_level(logging.INFO, "quarry_store.keys")
+    server = start(salt=salt, serde={"type": "fp8"})
+    for chunks in (marked(1), row(1), row(2)):
+        assert server.fetch(chunks) == [0]
+    identity, warning = (it.getMessage() for it in caplog.records if it.name == "quarry_store.keys")
+    assert re.search(f"namespace '{namespace.name}': sharing as [0-9a-f]{{12}}, .*serde=", identity)
+    assert ('salt="1"' in identity) == bool(salt)
+    assert re.search(words, warning)
+    assert "QuarryLMCacheConnector" in warning
 
 
 def test_a_key_without_a_serde_keeps_its_released_form(
     start: Start, cluster: LocalCluster, namespace: Namespace
 ) -> None:
     [key] = row(1).keys
-    assert start(salt="1", key_format=None).store(row(1))
+    assert start(salt="1").store(row(1))
     released = f'["lmcache", "qwen", 0, 0, "torch.bfloat16[2, 2, 256, 64]", "", "{key.chunk_hash.hex()}", "1"]'
     with BlockClient(cluster.file, namespace.name, budget=60) as blocks:
         assert blocks.lookup([released]).wait().ok == [True]
-    assert start(salt="1").fetch(row(1)) == [0]
 
 
 def test_a_field_that_a_newer_release_adds_to_its_keys_separates_chunks(start: Start) -> None:
@@ -456,6 +524,7 @@ def test_the_release_is_checked_at_the_start(cluster: LocalCluster, namespace: N
         from lmcache.v1.distributed.l2_adapters import create_l2_adapter
         from lmcache.v1.distributed.l2_adapters.base import L2AdapterInterface
         from lmcache.v1.distributed.l2_adapters.plugin_l2_adapter import PluginL2AdapterConfig
+        from lmcache.v1.distributed.storage_controllers.prefetch_controller import PrefetchController
         from lmcache.v1.memory_management import MemoryObj
         from quarry_store.errors import ConfigurationError
 
@@ -479,7 +548,7 @@ def test_the_release_is_checked_at_the_start(cluster: LocalCluster, namespace: N
         L2AdapterInterface.flush = abc.abstractmethod(lambda self: None)
         abc.update_abstractmethods(L2AdapterInterface)
         start("0.6.0")
-        del MemoryObj.get_shapes
+        del MemoryObj.get_shapes, PrefetchController._lock_l1_keys
         start("0.7.0")
     """
     output = run_python(script, cluster.file, namespace.name)
@@ -487,7 +556,31 @@ def test_the_release_is_checked_at_the_start(cluster: LocalCluster, namespace: N
     assert "but not with 0.5.8" in output
     assert "started 0.5.8" in output
     assert re.search("does not support LMCache 0.6.0.*flush", output)
-    assert re.search("does not support LMCache 0.7.0.*get_shapes", output)
+    assert re.search("does not support LMCache 0.7.0.*get_shapes.*_lock_l1_keys", output)
+
+
+def test_the_check_sees_the_attributes_that_a_constructor_sets() -> None:
+    with pytest.raises(AttributeError, match=r"it lacks StorageManager\._renamed$"):
+        check_members({f"{storage_manager.__name__}:StorageManager": ("_prefetch_controller", "_renamed", "close")})
+
+
+def test_the_check_has_every_private_member_that_the_source_uses() -> None:
+    package = Path(quarry_store.__file__).parent
+    used = set()
+    for file in [*package.glob("lmcache*.py"), *package.glob("_engines/lmcache_*.py")]:
+        tree = list(ast.walk(ast.parse(file.read_text())))
+        attributes = [it for it in tree if isinstance(it, ast.Attribute)]
+        own = {it.attr for it in attributes if isinstance(it.ctx, ast.Store)}
+        own |= {it.name for it in tree if isinstance(it, ast.FunctionDef)}
+        used |= {it.attr for it in attributes if ast.unparse(it.value) != "self" or it.attr not in own}
+        imports = [it for it in tree if isinstance(it, ast.ImportFrom) and not it.level]
+        used |= {name.name for it in imports for name in it.names}
+        if file.name != "lmcache_members.py":
+            used |= {it.value for it in tree if isinstance(it, ast.Constant) and isinstance(it.value, str)}
+
+    checked = {name for names in (ADAPTER_MEMBERS | CONNECTOR_MEMBERS).values() for name in names}
+    private = re.compile(r"_[a-z]\w*").fullmatch
+    assert set(filter(private, used)) == set(filter(private, checked))
 
 
 def test_jobs_are_exported(start: Start, namespace: Namespace) -> None:
