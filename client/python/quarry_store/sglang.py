@@ -16,7 +16,7 @@ from typing import Any, NoReturn
 from ._core.unused import UnusedCause
 from ._engines.faults import contained
 from ._engines.sglang_compat import HYBRID_CONTROLLER, SGLANG
-from ._engines.weights import run_name
+from ._engines.weights import name_setting
 from .blocks import SETTINGS, BlockClient, BlockKey
 from .errors import ConfigurationError
 from .prometheus import export
@@ -33,11 +33,12 @@ with SGLANG.importing(f"{HYBRID_CONTROLLER}.should_backup"):
     from torch import Tensor
 
     from ._engines.sglang_hits import candidate_pages, leading, needed_pages, restorable_lengths
-    from ._engines.sglang_keys import HOOKS, Keys, Scope
+    from ._engines.sglang_keys import Keys, Scope
     from ._engines.sglang_locks import Locks, Page
     from ._engines.sglang_pace import Pace
     from ._engines.sglang_pools import Pool, open_pool
     from ._engines.sglang_scheduling import BACKENDS
+    from ._engines.sglang_weights import HOOKS
 
 __all__ = ["QuarryStorage"]
 
@@ -65,7 +66,7 @@ class QuarryStorage(HiCacheStorage):
         with SGLANG.starting():
             settings = _settings(config.extra_config)
         self._config = config
-        self._run = run_name(settings.get("training_run"))
+        self._run = name_setting("training_run", settings.get("training_run"))
         self._pools: dict[str, Pool] = {}
         self.client = BlockClient.from_config(settings, others=["training_run"], lease_hits=True)
         self._locks = Locks(self.client, float(settings["lock_ttl"]))
@@ -77,7 +78,7 @@ class QuarryStorage(HiCacheStorage):
             super().register_mem_pool_host(mem_pool_host)
             self._register(_KV, mem_pool_host)
             self.pace = Pace(self.client, self._pools[_KV].page_bytes)
-            self._keys = Keys(self._config, mem_pool_host, self._run)
+            self._keys = Keys(self._config, mem_pool_host, self._pools[_KV].summary, self.client.namespace, self._run)
             # A changed interface should fail now, and not with every request.
             self._keys.scope()
 
@@ -126,8 +127,8 @@ class QuarryStorage(HiCacheStorage):
         return True
 
     def clear(self) -> None:
-        """Deletes the pages of this model and weight version, for all servers. SGLang only logs an error."""
-        self.client.clear(self._keys.scope().group)
+        """Deletes the pages of this model and its present weights, for all servers."""
+        self._keys.clear(self.client.clear)
 
     @contained()
     def close(self) -> None:

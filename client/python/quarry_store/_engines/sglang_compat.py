@@ -18,6 +18,7 @@ HYBRID_CONTROLLER = "sglang.srt.mem_cache.hybrid_cache.hybrid_cache_controller:H
 RADIX_CACHE = "sglang.srt.mem_cache.unified_radix_cache:UnifiedRadixCache"
 RETRIES = "sglang.srt.mem_cache.storage_prefetch:StoragePrefetchRetries"
 UPDATER = "sglang.srt.model_executor.model_runner_components.weight_updater:WeightUpdater"
+UPDATES = "sglang.srt.managers.scheduler_components.weight_updater"
 
 
 def backend_of(controller: Any) -> Any:

@@ -4,19 +4,15 @@ A choice of kernel or batch size only changes the rounding, as the other request
 A name that a release does not have counts as unset.
 """
 
-import hashlib
-import json
-import logging
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
-from sglang.srt.runtime_context import get_context, process_model_config
+from sglang.srt.runtime_context import process_model_config
 
 from .plain import plain
 from .sglang_compat import SGLANG
-from .shared_fingerprint import shared_fingerprint
 
 _ARGUMENTS = (
     # The model's computation.
@@ -39,7 +35,6 @@ _ARGUMENTS = (
     "flashinfer_mxfp4_moe_precision",
     "kt_max_deferred_experts_per_token",
     "kt_method",
-    "kt_weight_path",
     "modelopt_quant",
     "quantization",
     "quantize_and_serve",
@@ -63,18 +58,15 @@ _ARGUMENTS = (
     "enable_multi_layer_eagle",
     "speculative_algorithm",
     "speculative_draft_kv_cache_dtype",
-    "speculative_draft_load_format",
-    "speculative_draft_model_path",
     "speculative_draft_model_quantization",
-    "speculative_draft_model_revision",
     "speculative_draft_sink_size",
     "speculative_draft_window_size",
-    "uno_lora_path",
 )
-# These name a file, whose content matters instead of its path.
+# These name a file or folder, whose content matters instead of its path.
 _FILE_ARGUMENTS = (
     "decrypted_draft_config_file",
     "dllm_algorithm_config",
+    "kt_weight_path",
     "modelopt_checkpoint_restore_path",
     "quantization_param_path",
     "rl_quant_profile",
@@ -114,36 +106,38 @@ _VARIABLES = (
     "SGLANG_DISABLE_DSA_INDEXER_FUSION",
 )
 
-_logger = logging.getLogger("quarry_store")
 
-
-def configuration_digest() -> str:
-    """Hashes the description of this process's configuration, and logs it so that two servers can be compared."""
-    arguments = get_context().resolved_server_args_dict()
+def describe(arguments: Mapping[str, Any], runners: Sequence[Any]) -> dict[str, Any]:
+    """Describes a rank, apart from its weights and files, as plain data for JSON. It has a runner for each model."""
     model = process_model_config()
     # This is the model's configuration after overrides and `--decrypted-config-file`.
     fields = _without_length(plain(model.hf_config))
-    description = {
+    # The dtype tells `e4m3fnuz` of MI300 from `e4m3fn`, for which the arguments have one name.
+    kv_dtypes = [runner.kv_cache_dtype for runner in runners]
+    parts = {
         # The byte order within a page is no part of SGLang's interface.
         "release": SGLANG.release or SGLANG.version,
         "rocm": torch.version.hip is not None,
         "model": fields,
-        "commit": getattr(model.hf_config, "_commit_hash", None),
         "precision": [model.dtype, model.quantization],
-        "context length": model.context_len if any(map(_depends_on_length, _rope_settings(fields))) else None,
+        "encoding": [[dtype, card_for(dtype)] for dtype in kv_dtypes],
+        "context_length": model.context_len if any(map(_depends_on_length, _rope_settings(fields))) else None,
         "arguments": {name: arguments[name] for name in _ARGUMENTS if arguments.get(name) is not None},
-        "files": {name: fingerprint_once(path) or path for name in _FILE_ARGUMENTS if (path := arguments.get(name))},
+        "file_arguments": list(file_arguments(arguments)),
         "environment": {name: os.environ[name] for name in _VARIABLES if name in os.environ},
     }
-    text = json.dumps(plain(description), sort_keys=True)
-    digest = hashlib.sha256(text.encode()).hexdigest()
-    _logger.debug("Quarry's keys contain the configuration %s: %s", digest, text)
-    return digest
+    return {name: plain(value) for name, value in parts.items()}
 
 
-def fingerprint_once(path: str) -> str | None:
-    """One rank on each host reads the files. SGLang's launcher gives its ranks a new ID at each start."""
-    return shared_fingerprint(path, os.environ.get("SGLANG_RUN_ID"))
+def file_arguments(arguments: Mapping[str, Any]) -> dict[str, str]:
+    """The path in each argument that names a file."""
+    return {name: path for name in _FILE_ARGUMENTS if (path := arguments.get(name))}
+
+
+def card_for(dtype: object) -> tuple[int, int] | None:
+    """The compute capability, if it can change how values of this dtype are stored. B200 rearranges NVFP4's scales."""
+    is_quantized = getattr(dtype, "itemsize", None) == 1
+    return torch.cuda.get_device_capability() if is_quantized and torch.cuda.is_available() else None
 
 
 def _without_length(fields: Mapping[str, Any]) -> dict[str, Any]:

@@ -22,6 +22,7 @@ from sglang.srt.mem_cache.pool_host.mha import MHATokenToKVPoolHost
 from ..blocks import BlockClient, BlockKey, memory_at
 from ..errors import ConfigurationError
 from .sglang_compat import SGLANG, buffers_of, is_rank_replicated, is_stored_by_every_rank
+from .sglang_config import card_for
 from .sglang_keys import Scope
 
 # How a pool says that it lacks a call, in its layout or on this rank.
@@ -41,10 +42,15 @@ class Pool:
         self.page_bytes = sum(part.nbytes for block in first_page for part in block)
         page = [name, type(host).__name__, host.layout, host.page_size, getattr(host, "storage_format_tag", None)]
         layers = [getattr(host, "start_layer", None), getattr(host, "layer_num", None)]
+        # An indexer can be quantized beside KV that is not. Its pool then states the dtype of the KV too.
+        encoding = [str(host.dtype), card_for(getattr(host, "indexer_dtype", host.dtype))]
         self._labels = [
-            json.dumps([page, str(host.dtype), layers, [part.nbytes for part in block], share])
+            json.dumps([page, encoding, layers, [part.nbytes for part in block], share])
             for share, block in zip(shares, first_page, strict=True)
         ]
+        cut = next((share[1] for share in shares if isinstance(share, list)), None)
+        self.summary = [host.layout, host.page_size, cut]
+        """For the log: the layout, the page size, and the number of shares unless all ranks hold the same."""
 
     def keys(self, client: BlockClient, scope: Scope, hashes: Sequence[str]) -> list[BlockKey]:
         """Returns the keys of the pages' blocks, in the order of `blocks`."""

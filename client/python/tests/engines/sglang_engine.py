@@ -6,13 +6,16 @@ import json
 import os
 import shlex
 import sysconfig
+import time
 import uuid
 from array import array
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import contextmanager
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
-from unittest.mock import Mock, patch
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -24,7 +27,7 @@ from sglang.srt.mem_cache.radix_cache import RadixKey
 from sglang.srt.mem_cache.unified_radix_cache import UnifiedRadixCache
 from sglang.srt.mem_cache.utils import get_storage_hash_str
 from sglang.srt.model_executor.model_runner_components.weight_updater import WeightUpdater
-from sglang.srt.runtime_context import SpawnRanks, get_context, publish, reset_context
+from sglang.srt.runtime_context import SpawnRanks, get_context, get_serving, publish, reset_context
 from sglang.srt.server_args import ServerArgs
 
 from quarry_store import LocalCluster, Namespace
@@ -38,8 +41,34 @@ Pages = dict[str, list[bytes]]
 """The bytes of some pages, by the name of their pool."""
 
 
+class _Worker:
+    """The parts of SGLang's model worker and its runner that the backend reads. A draft has no allocator here."""
+
+    def __init__(self, weights: int, allocator: object, kv_dtype: torch.dtype) -> None:
+        self.model_runner = self
+        self.model = torch.nn.ParameterList([torch.full((4,), float(weights))]).requires_grad_(False)
+        self.token_to_kv_pool_allocator = allocator
+        self.kv_cache_dtype = kv_dtype
+        self.is_draft_worker = allocator is None
+        unused = ["model_config", "custom_weight_loaders", "update_model_fields", "recapture_cuda_graph"]
+        place = {"tp_rank": 0, "device": "cpu", "gpu_id": 0, **dict.fromkeys(unused)}
+        self.updater = WeightUpdater(get_model=lambda: self.model, get_model_runner=lambda: self, **place)
+
+    def weight_update_runners(self) -> list[tuple[str, "_Worker"]]:
+        return [("draft" if self.is_draft_worker else "target", self)]
+
+    @contextmanager
+    def updating(self) -> Iterator[torch.Tensor]:
+        """Runs an update session, and yields the model's tensor."""
+        # The search for quantised layers imports all of SGLang's layers, and their packages.
+        with patch("sglang.srt.model_loader.loader._modules_with_quant_method", return_value=[]):
+            self.updater.begin_weight_update()
+            yield self.model[0]
+            self.updater.end_weight_update(run_post_load=False)
+
+
 class Engine:
-    """It serves one prompt, and its methods stand in for the scheduler."""
+    """It serves one prompt, and stands in for the scheduler. Its model is one tensor with the value `weights`."""
 
     def __init__(
         self,
@@ -48,6 +77,8 @@ class Engine:
         rank: int = 0,
         pages: int = 6,
         draft: str | None = None,
+        weights: int = 0,
+        draft_weights: int | None = None,
         **shape: Any,
     ) -> None:
         reset_context()
@@ -56,8 +87,13 @@ class Engine:
         self.tokens = array("q", range(pages * self.page_size))
         self.keys = get_storage_hash_str(RadixKey(self.tokens), page_size=self.page_size)
         parameters = cache_parameters(model, len(self.tokens), **shape)
+        self.tp_worker = _Worker(weights, parameters.token_to_kv_pool_allocator, shape.get("dtype", torch.bfloat16))
+        self.draft_worker = None if draft_weights is None else _Worker(draft_weights, None, torch.bfloat16)
+        self.weight_updater = SimpleNamespace(_session=None, offload_tags=set())
+        self.is_initializing = True
         self.cache = UnifiedRadixCache(parameters)
         self.cache.init_hicache(arguments, parameters)
+        self.is_initializing = False
         atexit.unregister(self.cache.shutdown)
         self.controller = self.cache.cache_controller
         self.pool = self.controller.storage_host_pool
@@ -65,6 +101,26 @@ class Engine:
         if draft:
             self._add_draft(draft)
         self.pools = {str(entry.name): entry.host_pool for entry in self.controller.mem_pool_host.entries}
+        self.settle()
+
+    def settle(self) -> None:
+        """Runs steps until the evidence of the weights has arrived."""
+
+        def step() -> bool:
+            self.cache.check_hicache_events()
+            return self.storage is None or self.storage._keys._server.is_settled
+
+        eventually(step)
+
+    def attach(self, extra_config: str) -> None:
+        is_attached, message = self.cache.attach_storage_backend(
+            "dynamic", extra_config, get_serving().served_model_name
+        )
+        assert is_attached, message
+        self.storage = self.controller.storage_backend
+
+    def detach(self) -> None:
+        self._end_threads(self.cache.detach_storage_backend)
 
     def store(self, pages: slice = slice(None)) -> list[bytes]:
         """Backs up random pages of the KV pool and returns those that were stored."""
@@ -121,24 +177,22 @@ class Engine:
             return {}
         return self._read_pools(self.operation.host_indices[:length], self.operation.pool_transfers or [])
 
-    def update(self, version: str | None = None, runner: object = None) -> None:
-        """Runs an update session on a model without layers."""
-        runner = runner or Mock(token_to_kv_pool_allocator=self.cache.token_to_kv_pool_allocator)
-        unused = ["model_config", "custom_weight_loaders", "update_model_fields", "recapture_cuda_graph"]
-        place = {"tp_rank": 0, "device": "cpu", "gpu_id": 0, **dict.fromkeys(unused)}
-        updater = WeightUpdater(get_model=torch.nn.Module, get_model_runner=lambda: runner, **place)
-        # The search for quantised layers imports all of SGLang's layers, and their packages.
-        with patch("sglang.srt.model_loader.loader._modules_with_quant_method", return_value=[]):
-            updater.begin_weight_update()
+    def update(self, version: str | None = None, weights: int | None = None) -> None:
+        with self.tp_worker.updating() as tensor:
+            if weights is not None:
+                tensor.fill_(weights)
             if version:
                 get_context().override("scheduler.weight_version", weight_version=version)
-            updater.end_weight_update(run_post_load=False)
 
     def stop(self) -> None:
+        if self.controller.enable_storage:
+            self._end_threads(self.controller.detach_storage_backend)
+
+    def _end_threads(self, detach: Callable[[], object]) -> None:
         """One of the controller's threads would notice the stop only after a second, so this keeps waking it."""
         queue = self.controller.prefetch_sync_queue
         with ThreadPoolExecutor() as threads:
-            stopping = threads.submit(self.controller.detach_storage_backend)
+            stopping = threads.submit(detach)
             while wait([stopping], timeout=0.01).not_done:
                 queue.put(None)
         stopping.result()
@@ -208,8 +262,6 @@ def starter(
     # SGLang compiles its page hash with this environment's ninja.
     monkeypatch.setenv("PATH", sysconfig.get_path("scripts"), prepend=os.pathsep)
     defaults = {"cluster": str(cluster.file), "namespace": namespace.name, "budget": 30, "lock_ttl": 300}
-    # Without a run, every update would end the sharing, and hide what else does.
-    defaults["training_run"] = "tests"
     engines = []
 
     def start(
@@ -217,8 +269,11 @@ def starter(
         extra: dict[str, Any] | None = None,
         settings: dict[str, Any] | None = None,
         config: dict[str, Any] | None = None,
+        launched_ago: float = -0.1,
         **options: Any,
     ) -> Engine:
+        # By default, even a file of the present tick is older than the launch.
+        monkeypatch.setenv("SGLANG_RUN_ID", f"sglang-run-{time.time() - launched_ago}-1")
         # SGLang caches a configuration by its path.
         (model := folder / uuid.uuid4().hex).mkdir()
         (model / "config.json").write_text(json.dumps(CONFIG | (config or {})))

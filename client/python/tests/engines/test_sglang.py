@@ -2,27 +2,28 @@
 
 import json
 import sys
-import threading
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 
 import sglang_imports  # noqa: F401
 
 # isort: split
 import pytest
 import torch
-from sglang.srt.runtime_context import get_context
 
 from quarry_store import LocalCluster, Namespace
+from quarry_store._engines import sglang_config, sglang_weights
 from quarry_store._engines.sglang_compat import SGLANG
-from quarry_store._engines.sglang_keys import HOOKS
+from quarry_store._engines.sglang_weights import HOOKS
 from quarry_store.errors import ConfigurationError
 from quarry_store.sglang import QuarryStorage
 from sglang_engine import CONFIG, Engine, Start, starter
 from sglang_models import IS_OLD, PAGE
-from support import damage, eventually, frozen, nodes, released_head
+from support import damage, eventually, frozen, nodes
 
 YARN = {"rope_type": "yarn", "factor": 4.0, "original_max_position_embeddings": 512, "rope_theta": 10000.0}
 DYNAMIC = {"rope_parameters": {"rope_type": "dynamic", "factor": 2.0, "rope_theta": 10000.0}}
@@ -52,19 +53,9 @@ def test_a_second_instance_loads_the_pages_of_the_first(start: Start, model: str
     assert reader.storage.client.locked == 0
 
 
-def test_a_released_configuration_keeps_its_keys_and_format_2_stores_one_value_per_page(
-    start: Start, namespace: Namespace
-) -> None:
+def test_a_page_is_one_value_and_the_setting_key_format_changes_nothing(start: Start, namespace: Namespace) -> None:
     assert len(start().store()) == len(list(namespace.list())) == 6
-
-    writer, reader = (start(settings={"key_format": None}) for _ in range(2))
-    assert reader.storage.batch_exists(reader.keys) == 0
-    pages = writer.store()
-    [label] = writer.storage._pools["kv"]._labels
-    prefix = writer.storage._keys.scope().prefix + label
-    assert all(namespace.exists(released_head((prefix + page).encode())) for page in writer.keys)
-    assert reader.lookup() == 6
-    assert reader.load() == pages
+    assert start(settings={"key_format": 2}).lookup() == 6
 
 
 def test_a_hit_of_several_batches_is_not_shortened(start: Start) -> None:
@@ -140,10 +131,13 @@ def test_a_stalled_cluster_causes_misses_until_it_recovers(
     ("first", "second"),
     [
         ({}, {"flags": "--served-model-name other"}),
-        ({}, {"flags": "--revision other"}),
         ({}, {"flags": "--weight-version 2"}),
         ({}, {"flags": "--quantization fp8"}),
-        ({}, {"flags": "--load-format dummy"}),
+        ({}, {"weights": 1}),
+        ({"draft_weights": 0}, {"draft_weights": 1}),
+        ({}, {"flags": "--model-impl transformers"}),
+        ({}, {"dtype": torch.float8_e4m3fn}),
+        ({"dtype": torch.float8_e4m3fnuz}, {"dtype": torch.float8_e4m3fn}),
         ({}, {"flags": "--modelopt-quant fp8"}),
         ({}, {"flags": "--hicache-mem-layout page_head"}),
         ({}, {"flags": "--tp-size 2"}),
@@ -188,11 +182,50 @@ def test_a_file_counts_by_its_content_and_not_by_its_path(
     assert engine("a.json", contents[1]).lookup() == 0
 
 
+@pytest.mark.parametrize(
+    ("name", "first", "second"), [("SGLANG_ROPE_CACHE_FP32", "0", "1"), ("SGLANG_PP_LAYER_PARTITION", "5,7", "7,5")]
+)
 def test_an_environment_switch_that_changes_the_bytes_separates_instances(
-    start: Start, monkeypatch: pytest.MonkeyPatch
+    start: Start, monkeypatch: pytest.MonkeyPatch, name: str, first: str, second: str
 ) -> None:
+    monkeypatch.setenv(name, first)
     assert start(model="narrow").store()
-    monkeypatch.setenv("SGLANG_ROPE_CACHE_FP32", "1")
+    monkeypatch.setenv(name, second)
+    assert start(model="narrow").lookup() == 0
+
+
+def test_stages_with_other_layers_share_no_pages(start: Start) -> None:
+    assert start(model="narrow", start_layer=5, end_layer=9).store()
+    assert start(model="narrow", start_layer=7, end_layer=11).lookup() == 0
+
+
+@pytest.mark.parametrize(
+    ("options", "pages"),
+    [({"model": "narrow"}, 6), ({"model": "narrow", "dtype": torch.float8_e4m3fn}, 0), ({"model": "sparse"}, 0)],
+    ids=["plain", "fp8", "indexer"],
+)
+def test_only_quantized_pages_depend_on_the_card(
+    start: Start, monkeypatch: pytest.MonkeyPatch, options: dict[str, Any], pages: int
+) -> None:
+    def on_card(capability: tuple[int, int]) -> Engine:
+        cuda = SimpleNamespace(is_available=lambda: True, get_device_capability=lambda: capability)
+        monkeypatch.setattr(sglang_config, "torch", SimpleNamespace(cuda=cuda, version=torch.version))
+        return start(**options)
+
+    assert on_card((9, 0)).store()
+    assert on_card((10, 0)).lookup() == pages
+
+
+@pytest.mark.parametrize(("owner", "name", "value"), [(SGLANG, "release", (1, 0, 99)), (torch.version, "hip", "7.0")])
+def test_another_release_or_build_shares_no_pages(
+    start: Start, monkeypatch: pytest.MonkeyPatch, owner: object, name: str, value: object
+) -> None:
+    def describe_as_other(*arguments: Any) -> object:
+        with patch.object(owner, name, value):
+            return sglang_config.describe(*arguments)
+
+    assert start(model="narrow").store()
+    monkeypatch.setattr(sglang_weights, "describe", describe_as_other)
     assert start(model="narrow").lookup() == 0
 
 
@@ -226,57 +259,6 @@ def test_decode_context_parallelism_is_refused_by_sglang_and_by_the_backend(star
         start("--tp-size 2 --dcp-size 2", model="mla")
 
 
-def test_keys_follow_an_update_and_a_queued_store_keeps_its_version(start: Start) -> None:
-    writer, is_updated = start(model="narrow"), threading.Event()
-    store = writer.controller.page_set_func
-    writer.controller.page_set_func = lambda *arguments: is_updated.wait(60) and store(*arguments)
-    writer.controller.write_storage(writer.pool.alloc(4 * PAGE), writer.tokens, writer.keys[:4])
-    writer.update("2")
-    is_updated.set()
-    assert writer.controller.ack_backup_queue.get(timeout=60).completed_tokens == 4 * PAGE
-    # Until the flush, SGLang may store KV of either version.
-    assert writer.store()
-    writer.cache.reset()
-    assert writer.store(slice(0, 5))
-    assert [start(f"--weight-version {version}", model="narrow").lookup() for version in "12"] == [4, 5]
-
-
-def test_an_update_of_an_empty_cache_needs_no_flush(start: Start) -> None:
-    writer = start(model="narrow")
-    writer.update("2")
-    assert writer.store()
-    assert start("--weight-version 2", model="narrow").lookup() == 6
-
-
-def test_an_update_without_a_version_ends_sharing_with_a_warning(
-    start: Start, caplog: pytest.LogCaptureFixture
-) -> None:
-    assert start(model="narrow").store(slice(0, 4))
-    engine = start(model="narrow")
-    engine.update()
-    assert engine.lookup() == 0
-    assert engine.store()
-    assert caplog.text.count("their version is still '1'") == 1
-    get_context().override("scheduler.weight_version", weight_version="2")
-    assert engine.store(slice(0, 5))
-    assert [start(f"--weight-version {version}", model="narrow").lookup() for version in "12"] == [4, 5]
-
-
-def test_weights_without_a_version_are_told_apart_by_their_files_or_cause_a_warning(
-    start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    def engine(weights: bytes) -> Engine:
-        Path("dummy/model.safetensors").write_bytes(weights)
-        return start("--weight-version default", model="narrow")
-
-    monkeypatch.chdir(tmp_path)
-    start("--weight-version default", model="narrow")
-    Path("dummy").mkdir()
-    assert engine(b"first").store()
-    assert [engine(weights).lookup() for weights in (b"other", b"first")] == [0, 6]
-    assert caplog.text.count("only by its name") == 1
-
-
 def test_a_request_to_clear_the_storage_deletes_the_pages_of_this_model_on_all_ranks(start: Start) -> None:
     def rank_one(flags: str) -> Engine:
         return start(f"--tp-size 2 {flags}", model="narrow", rank=1)
@@ -285,6 +267,30 @@ def test_a_request_to_clear_the_storage_deletes_the_pages_of_this_model_on_all_r
     assert all(rank_one(flags).store() for flags in models)
     assert start("--tp-size 2", model="narrow").cache.clear_storage_backend() is True
     assert [rank_one(flags).lookup() for flags in models] == [0, 6, 6]
+
+
+def test_a_server_whose_clear_has_failed_stays_private_until_one_succeeds(
+    start: Start, caplog: pytest.LogCaptureFixture
+) -> None:
+    engine = start(model="narrow")
+    assert engine.store()
+    with patch.object(engine.storage.client, "clear", side_effect=TimeoutError):
+        engine.cache.clear_storage_backend()
+    assert engine.storage.batch_exists(engine.keys) == 0
+    assert "clear again" in caplog.text
+
+    engine.cache.clear_storage_backend()
+    assert engine.store(slice(0, 4))
+    assert start(model="narrow").lookup() == 4
+
+
+def test_a_clear_during_an_update_deletes_the_pages_of_the_new_weights(start: Start) -> None:
+    assert start(model="narrow", weights=1).store()
+    engine = start(model="narrow")
+    with engine.tp_worker.updating() as tensor:
+        tensor.fill_(1)
+        engine.cache.clear_storage_backend()
+    assert engine.lookup() == 0
 
 
 @pytest.mark.parametrize(
@@ -317,9 +323,10 @@ def test_a_hook_that_fails_stops_the_sharing_but_not_the_update(
     start: Start, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(HOOKS, "failure", None)
-    assert start("--weight-version 2", model="narrow").store()
+    assert start(model="narrow").store()
     engine = start(model="narrow")
-    engine.update("2", runner="a runner without an allocator")
+    del engine.tp_worker.token_to_kv_pool_allocator
+    engine.update()
     assert engine.lookup() == 0
     assert engine.store() == []
     assert engine.storage.batch_get_v1(engine.keys, engine.pool.alloc(6 * PAGE)) == [False] * 6

@@ -121,34 +121,34 @@ def test_a_failed_load_of_kv_unlocks_the_window(start: Start, own_cluster: Local
     assert reader.storage.client.locked == 0
 
 
-def test_a_queued_store_keeps_its_version_in_all_pools(start: Start) -> None:
+def test_a_queued_store_keeps_its_weights_in_all_pools(start: Start) -> None:
     writer, is_updated = start(model="window"), threading.Event()
     store = writer.storage.batch_set_v2
     writer.storage.batch_set_v2 = lambda *arguments, **options: is_updated.wait(60) and store(*arguments, **options)
     slots, keys, transfers = writer.new_node(slice(None))
     writer.controller.write_storage(slots, writer.tokens, keys, extra_pools=transfers)
-    writer.update("2")
+    writer.update(weights=1)
     is_updated.set()
     assert writer.controller.ack_backup_queue.get(timeout=60).completed_tokens == 6 * PAGE
-    assert [start(f"--weight-version {version}", model="window").lookup() for version in "12"] == [6, 0]
+    assert [start(model="window", weights=weights).lookup() for weights in (0, 1)] == [6, 0]
 
 
 def test_an_update_between_the_loads_of_two_pools_drops_the_hit(start: Start) -> None:
-    for version in "12":
-        start(f"--weight-version {version}", model="window").store_pools()
+    for weights in (0, 1):
+        start(model="window", weights=weights).store_pools()
     reader = start(model="window")
     load = reader.storage.batch_get_v2
-    reader.storage.batch_get_v2 = lambda *arguments, **options: reader.update("2") or load(*arguments, **options)
+    reader.storage.batch_get_v2 = lambda *arguments, **options: reader.update(weights=1) or load(*arguments, **options)
     assert reader.lookup() == 6
     assert reader.load_pools() == {}
     assert reader.storage.client.locked == 0
 
 
 def test_old_kv_in_the_full_pool_stops_the_sharing_although_the_window_pool_is_empty(start: Start) -> None:
-    start("--weight-version 2", model="window").store_pools()
+    start(model="window", weights=1).store_pools()
     engine = start(model="window")
     engine.cache.token_to_kv_pool_allocator.full_attn_allocator.alloc(PAGE)
-    engine.update("2")
+    engine.update(weights=1)
     assert engine.lookup() == 0
 
 
