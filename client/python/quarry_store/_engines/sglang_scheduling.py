@@ -35,21 +35,23 @@ SCHEDULER_HOOKS = _OptionalHooks()
 
 class _Scheduling:
     def __init__(self, cache: Any, backend: Backend) -> None:
+        self.backend = backend
         self.admission = Admission(cache, backend)
         self.refresh = Refresh(cache)
 
 
 def _scheduling(cache: Any) -> _Scheduling | None:
-    """Returns the state for this cache, which begins at its first use."""
-    if not cache.enable_storage or (backend := backend_of(cache.cache_controller)) not in BACKENDS:
-        return None
-
+    """Returns the state for this cache and its present backend, which begins at its first use."""
     retries = cache.storage_prefetch_retries
+    backend = backend_of(cache.cache_controller) if cache.enable_storage else None
     # With `buffer_only`, SGLang parks hits itself. A decode server prefetches only for requests that it has admitted.
-    if SCHEDULER_HOOKS.failure or cache.host_memory_mode != "cache" or get_disagg().disaggregation_mode == "decode":
+    is_left_to_sglang = cache.host_memory_mode != "cache" or get_disagg().disaggregation_mode == "decode"
+    if backend is None or backend not in BACKENDS or SCHEDULER_HOOKS.failure or is_left_to_sglang:
         _close(retries)
         return None
 
+    if hasattr(retries, _ATTRIBUTE) and getattr(retries, _ATTRIBUTE).backend is not backend:
+        _close(retries)
     if not hasattr(retries, _ATTRIBUTE):
         setattr(retries, _ATTRIBUTE, _Scheduling(cache, backend))
     scheduling: _Scheduling = getattr(retries, _ATTRIBUTE)
@@ -70,12 +72,9 @@ def _begin(call: Call) -> None:
 
 @SCHEDULER_HOOKS.before(RADIX_CACHE, "_drain_storage_control_queues_impl")
 def _filter_lookups(call: Call) -> None:
-    count = call.arguments["n_storage_hit"]
-    if count is None:
-        # SGLang is detaching the backend.
-        _close(call.target.storage_prefetch_retries)
-    elif scheduling := _scheduling(call.target):
-        call.arguments["n_storage_hit"] = scheduling.admission.filter_lookups(count)
+    """A detach ends with this call too, when the controller has no backend any more."""
+    if scheduling := _scheduling(call.target):
+        call.arguments["n_storage_hit"] = scheduling.admission.filter_lookups(call.arguments["n_storage_hit"])
 
 
 @SCHEDULER_HOOKS.before(RETRIES, "pop_ready")

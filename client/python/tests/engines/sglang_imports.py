@@ -23,3 +23,7 @@ if find_spec("IPython") is None:
     sys.modules["IPython.display"] = Mock()
     importlib.import_module("sglang")
     del sys.modules["IPython.display"]
+
+# Users get SGLang's Rust tree core, with the torch that SGLang requires. Beside the tests' newer torch, SGLang would
+# silently fall back to its Python core, although the Rust one works.
+importlib.import_module("sglang.srt.rust_extensions.torch_build")._MAX_SUPPORTED_TORCH = (sys.maxsize, 0)

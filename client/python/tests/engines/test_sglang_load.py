@@ -12,6 +12,7 @@ import pytest
 from sglang.srt.mem_cache.base_prefix_cache import EvictParams
 from sglang.srt.mem_cache.radix_cache import RadixKey
 from sglang.srt.mem_cache.utils import get_storage_hash_str
+from sglang.srt.runtime_context import get_memory
 
 from quarry_store import LocalCluster, Namespace
 from quarry_store._engines.sglang_refresh import INTERVAL_STEPS
@@ -86,6 +87,25 @@ def test_hits_that_exceed_the_host_pool_are_all_used_and_loaded_once(start: Star
     assert server.serve(PROMPTS) == [8] * 12
     assert server.client.stats().loads.succeeded == 8 * 12
     assert unused(server) == {}
+    assert_holds_nothing(server)
+
+
+@pytest.mark.parametrize("core", ["rust", "python"])
+def test_a_backend_that_is_attached_again_keeps_all_hits_and_no_locks(
+    start: Start, monkeypatch: pytest.MonkeyPatch, core: str
+) -> None:
+    monkeypatch.setenv("SGLANG_UNIFIED_RADIX_TREE_CORE_BACKEND", core)
+    store(start(), PROMPTS)
+    server = start()
+    assert ("Rust" in type(server.cache.tree_core).__name__) == (core == "rust")
+    assert server.serve(PROMPTS[:1]) == [8]
+    extra_config = get_memory().hicache_storage_backend_extra_config
+    server.engine.detach()
+    assert server.serve([prompt("detached", 4)]) == [0]
+    server.engine.attach(extra_config)
+
+    server = Scheduler(server.engine)
+    assert server.serve(PROMPTS[1:]) == [8] * 11
     assert_holds_nothing(server)
 
 
