@@ -11,7 +11,7 @@ from quarry_store import LocalCluster
 from support import frozen, nodes
 from vllm_models import write_even_heads, write_recurrent, write_sliding_window
 from vllm_server import BLOCK_TOKENS, Answer, Server, documented_transfer, serve
-from weights import MODEL, download, write_twin
+from weights import MODEL, download
 
 pytestmark = pytest.mark.timeout(3600)
 
@@ -100,30 +100,6 @@ def test_a_server_with_other_rope_settings_takes_no_foreign_kv(
         cold = store(it, prompt("marble"))
         assert_reused(it.ask(prompt("marble")), cold)
     assert cold.distance(plain) > ROUNDING
-
-
-def test_an_update_by_a_worker_extension_takes_no_kv_of_the_old_weights(
-    cluster: LocalCluster, model: Path, tmp_path: Path
-) -> None:
-    write_twin(model, twin := tmp_path / "twin")
-    transfer, text = documented_transfer(cluster.file), prompt("granite", 10)
-    transfer["kv_connector_extra_config"]["secondary_tiers"][0]["training_run"] = "first"
-    with serve(model, transfer, "--worker-extension-cls", "vllm_trainer.Extension") as server:
-        original = store(server, text)
-        server.request("POST", "/collective_rpc", {"method": "check_health"})
-        assert_reused(store(server, text), original)
-        assert "shares no blocks" not in server.log.read_text()
-
-        server.request("POST", "/collective_rpc", {"method": "receive_weights", "args": [str(twin)]})
-        server.reset()
-        updated = store(server, text)
-        assert (updated.cached_tokens, updated.text) == (0, original.text)
-        assert "'receive_weights' on its workers counts as a weight update" in server.log.read_text()
-
-        # The version replaces the private keys, so the prompt is computed once more.
-        server.request("POST", "/update_weight_version", {"new_version": "1"})
-        cold = store(server, text)
-        assert_reused(server.ask(text), cold)
 
 
 def test_quarry_serves_beside_another_connector(

@@ -1,11 +1,12 @@
 """`vllm serve` on the CPU. Run it in a network namespace of its own: see `isolated`."""
 
 import json
+import re
 import shlex
 import socket
 import sys
 from collections.abc import Iterator, Mapping
-from contextlib import closing, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager
 from dataclasses import dataclass
 from http import HTTPStatus
 from http.client import HTTPConnection
@@ -15,6 +16,7 @@ from typing import Any
 from server_process import running
 from support import code_blocks, eventually
 
+GUIDE = "docs/use/engines/vllm.md"
 HOST = "127.0.0.1"
 TIMEOUT = 600
 BLOCK_TOKENS = 32
@@ -89,12 +91,21 @@ def serve(
     if transfer:
         command += ["--kv-transfer-config", json.dumps(transfer)]
     with running(command, {**ENVIRONMENT, **(environment or {})}, "Application startup complete") as log:
+        # An engine shares nothing while it hashes its files.
+        eventually(lambda: "sharing begins" not in (text := log.read_text()) or "hashed the files" in text)
         yield Server(port, log)
 
 
-def documented_transfer(
-    cluster: Path, page: str = "docs/use/engines/vllm.md", block: int = 0, *, is_exact: bool = True
-) -> dict[str, Any]:
+def serve_as_documented(
+    cluster: Path, model: Path | str, *flags: str, environment: Mapping[str, str] | None = None
+) -> AbstractContextManager[Server]:
+    """Runs the guide's command with another model, the flags for the CPU, and less memory than 16 GiB."""
+    command = re.sub(r'("cpu_bytes_to_use": )\d+', r"\g<1>150000000", code_blocks(GUIDE, "sh")[0])
+    _, _, _, *documented = shlex.split(command)
+    return serve(model, None, *documented, *flags, environment={"QUARRY_CLUSTER": str(cluster), **(environment or {})})
+
+
+def documented_transfer(cluster: Path, page: str = GUIDE, block: int = 0, *, is_exact: bool = True) -> dict[str, Any]:
     """The `--kv-transfer-config` of a command in the manual, for a small model and a slow host.
 
     With `is_exact`, a hit has every stored block, however fast the model is.
