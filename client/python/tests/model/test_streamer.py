@@ -15,27 +15,11 @@ from quarry_store._cluster.local import find_command
 from server import ENVIRONMENT, FLAGS, HERE, READY, Server
 from server_process import running
 from support import code_blocks
-from weights import download
+from test_vllm_guide import HIT, ask_once, assert_like
+from vllm_server import Answer
+from weights import download, write_twin
 
 pytestmark = pytest.mark.timeout(3600)
-
-# This stops at the tensors that the loader hands to the model, to compare them.
-VLLM_LOADER = """
-import argparse, torch
-from safetensors.torch import load_file
-from vllm.config import DeviceConfig, LoadConfig, ModelConfig, VllmConfig
-from vllm.model_executor.model_loader import get_model_loader
-
-parser = argparse.ArgumentParser()
-for name in ("stored", "model", "--load-format", "--served-model-name"):
-    parser.add_argument(name)
-flags = parser.parse_args()
-model = ModelConfig(flags.model, served_model_name=flags.served_model_name)
-load = LoadConfig(load_format=flags.load_format)
-config = VllmConfig(model_config=model, load_config=load, device_config=DeviceConfig("cpu"))
-loaded = dict(get_model_loader(config.load_config).get_all_weights(model, torch.nn.Module()))
-torch.testing.assert_close(loaded, load_file(flags.stored), rtol=0, atol=0)
-"""
 
 
 def documented(words: str) -> str:
@@ -49,7 +33,7 @@ def environment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, 
     """The variables of an engine whose gateway has the model."""
     folder = tmp_path_factory.mktemp("streamer")
     (folder / "smollm2").symlink_to(download(offline=True))
-    with quarry_store.up(gateway=True) as cluster:
+    with quarry_store.up(gateway=True, memory="2GiB") as cluster:
         assert cluster.gateway
         variables = os.environ | ENVIRONMENT
         variables |= dict(word.split("=") for word in documented("export RUNAI").split() if word != "export")
@@ -74,10 +58,21 @@ def environment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, 
         yield variables
 
 
-def test_the_loader_of_vllm_yields_the_stored_tensors(environment: dict[str, str]) -> None:
-    _, _, *flags = shlex.split(documented("vllm serve"))
-    stored = download(offline=True) / "model.safetensors"
-    subprocess.run([sys.executable, "-P", "-c", VLLM_LOADER, str(stored), *flags], env=environment, check=True)
+def test_vllm_shares_kv_by_the_streamed_tensors(environment: dict[str, str], tmp_path: Path) -> None:
+    def run(*words: str) -> None:
+        subprocess.run(["quarry", *words], env=environment, check=True)
+
+    def answer(model: str) -> Answer:
+        return ask_once(Path(environment["QUARRY_CLUSTER"]), model, *flags, **environment)
+
+    _, _, url, *flags = shlex.split(documented("vllm serve"))
+    run("namespace", "create", "kv", "--copies", "1")
+    cold = answer(url)
+    assert_like(answer(url), cold, cached_tokens=HIT)
+
+    write_twin(download(offline=True), tmp_path / "twin")
+    run("cp", *map(str, (tmp_path / "twin").iterdir()), "quarry://models/smollm2/v2/")
+    assert_like(answer(url.replace("v1", "v2")), cold, cached_tokens=0)
 
 
 def test_sglang_answers_with_the_streamed_weights(environment: dict[str, str]) -> None:
