@@ -54,8 +54,13 @@ def examine_models(arguments: Arguments, model: object, ranks: Ranks) -> Future[
     if cause := _why_files_do_not_suffice(arguments, loaders, model):
         return known(Evidence(gap=cause, allows_name=True))
 
+    # A model can be its own draft model, and its folder needs to be read only once.
+    models = locations(arguments)
+    if len(models) == 2 and models[0][0] == models[1][0] and os.path.exists(models[0][0]):
+        models.pop()
+
     def work() -> Evidence:
-        files = _examine(locations(arguments), arguments["download_dir"])
+        files = _examine(models, arguments["download_dir"])
         if files.gap or _PLAIN_LOADERS.issuperset(loaders):
             return files
         return Evidence(f"{files.content} {loaders} {arguments['model_loader_extra_config']}")
@@ -69,14 +74,18 @@ def examine_additions(arguments: Arguments, ranks: Ranks) -> Future[Evidence]:
     An adapter that SGLang loads later, or again, gets a random ID, which already separates its pages.
     """
     # SGLang parses this list only if LoRA is enabled.
-    adapters = [getattr(adapter, "lora_path", None) for adapter in arguments["loras"] or ()]
-    paths = [*sorted(filter(None, adapters)), *filter(None, [arguments.get("uno_lora_path")])]
-    paths += file_arguments(arguments).values()
+    named = [getattr(adapter, "lora_path", None) for adapter in arguments["loras"] or ()]
+    adapters = sorted(filter(None, [*named, arguments.get("uno_lora_path")]))
+    paths = [*adapters, *file_arguments(arguments).values()]
     if not paths:
         return known(Evidence())
-    return _on_each_host(
-        ranks, "added files", lambda: _examine([(it, None) for it in paths], arguments["download_dir"])
-    )
+
+    def work() -> Evidence:
+        files = _examine([(path, None) for path in paths], arguments["download_dir"])
+        # A page's hash names its adapter by the path, so equal keys must mean equal content at each path.
+        return files if files.gap else Evidence(f"{adapters} {files.content}")
+
+    return _on_each_host(ranks, "added files", work)
 
 
 def known(evidence: Evidence) -> Future[Evidence]:
@@ -130,8 +139,7 @@ def _examine(models: Sequence[Location], download_dir: str | None) -> Evidence:
         if len(snapshots) > 1:
             return Evidence(gap=f"It may have loaded any of several cached commits of {name!r}. Restart it.")
         sources.append(snapshots.pop() if snapshots else name)
-    # A model can be its own draft model.
-    return examine(list(dict.fromkeys(sources)), launched_at)
+    return examine(sources, launched_at)
 
 
 def _possible_snapshots(name: str, revision: str, caches: Sequence[Path], launched_at: float) -> set[HubModel]:

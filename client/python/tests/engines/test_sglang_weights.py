@@ -328,6 +328,17 @@ def test_a_retrained_lora_has_other_keys_also_after_an_update(start: Start, flag
     assert [found(engine(content)) for content in (b"other", b"first")] == [0, 6]
 
 
+def test_equal_loras_at_other_paths_share_no_pages(start: Start) -> None:
+    def engine(first: str, second: str) -> Engine:
+        write_weights(first, b"first")
+        write_weights(second, b"second")
+        return start(f"--lora-paths {first} {second}")
+
+    assert engine("a", "b").store()
+    # The adapter `b` has the same ID as before, and other weights.
+    assert found(engine("b", "c")) == 0
+
+
 @pytest.mark.parametrize(("path", "cause"), [("/missing", "are in no local folder"), ("adapter", "changed while")])
 def test_a_lora_of_unknown_content_ends_sharing(
     start: Start, path: str, cause: str, caplog: pytest.LogCaptureFixture
