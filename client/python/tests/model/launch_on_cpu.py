@@ -4,11 +4,13 @@ It skips pinning, replaces HiCache's two CUDA copy kernels, and lets torch's att
 """
 
 import runpy
+import sys
 from typing import Any
 
 import torch
 from sglang.srt.layers.attention.attention_registry import register_attention_backend
 from sglang.srt.mem_cache.pool_host import base, common, mha
+from sglang.srt.rust_extensions import torch_build
 
 
 def tokens(pool: Any, host: Any) -> tuple[Any, ...]:
@@ -46,6 +48,8 @@ mha.MHATokenToKVPoolHost.backup_from_device_all_layer = back_up
 for name in ("intel_amx", "torch_native"):
     register_attention_backend(name)(attention_with_window)
 torch.cpu.Stream.synchronize = lambda _: None
+# Users get the Rust tree core. Beside the tests' newer torch, SGLang would fall back to its Python core.
+torch_build._MAX_SUPPORTED_TORCH = (sys.maxsize, 0)
 
 if __name__ == "__main__":
     runpy.run_module("sglang.launch_server", run_name="__main__")

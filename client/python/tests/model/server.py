@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shlex
 import sys
 from collections.abc import Iterator
@@ -24,7 +25,7 @@ ADMIN_KEY = "test"
 FLAGS = f"""
     --host {HOST} --port {PORT} --device cpu --attention-backend torch_native --dtype float32 --grammar-backend none
     --max-total-tokens 4096 --context-length 2048 --disable-overlap-schedule --skip-server-warmup --sleep-on-idle
-    --hicache-storage-prefetch-policy wait_complete --weight-version default --admin-api-key {ADMIN_KEY}
+    --hicache-storage-prefetch-policy wait_complete --admin-api-key {ADMIN_KEY}
 """
 ENVIRONMENT = {
     "DO_NOT_TRACK": "1",
@@ -35,7 +36,8 @@ ENVIRONMENT = {
     "OMP_NUM_THREADS": "1",
     # Without bytecode, each of its processes compiles torch and SGLang anew.
     "PYTHONDONTWRITEBYTECODE": "",
-    "PYTHONPATH": str(HERE / "stand_ins"),
+    # The variable selects the release of SGLang that is being tested.
+    "PYTHONPATH": os.pathsep.join(filter(None, [str(HERE / "stand_ins"), os.environ.get("PYTHONPATH")])),
     "SGLANG_HOST_IP": HOST,
     # Ranks then talk through Gloo, instead of calling the empty stand-in for NCCL.
     "SGLANG_NCCL_SO_PATH": os.devnull,
@@ -54,13 +56,16 @@ class Server:
         self.log = log
 
     def post(self, path: str, **fields: object) -> bytes:
-        status, body = self._request(path, fields)
+        return self.send("POST", path, **fields)
+
+    def send(self, method: str, path: str, **fields: object) -> bytes:
+        status, body = self._request(method, path, fields)
         assert status == HTTPStatus.OK, body
         return body
 
     def flush(self) -> None:
         """Empties SGLang's own cache. SGLang refuses that until its stores have ended."""
-        eventually(lambda: self._request("/flush_cache", {})[0] == HTTPStatus.OK, TIMEOUT)
+        eventually(lambda: self._request("POST", "/flush_cache", {})[0] == HTTPStatus.OK, TIMEOUT)
 
     def ask(self, prompt: str) -> Answer:
         """Generates an answer, and then empties SGLang's own cache."""
@@ -76,20 +81,28 @@ class Server:
         print(f"{answer.loaded} of {meta['prompt_tokens']} tokens from Quarry: {reply['text']!r}")
         return answer, [logprob for logprob, *_ in meta["output_token_logprobs"]]
 
-    def _request(self, path: str, fields: dict[str, Any]) -> tuple[int, bytes]:
+    def _request(self, method: str, path: str, fields: dict[str, Any]) -> tuple[int, bytes]:
         with closing(HTTPConnection(HOST, PORT, timeout=TIMEOUT)) as connection:
             headers = {"Authorization": f"Bearer {ADMIN_KEY}", "Content-Type": "application/json"}
-            connection.request("POST", path, json.dumps(fields), headers)
+            connection.request(method, path, json.dumps(fields), headers)
             response = connection.getresponse()
             return response.status, response.read()
 
 
-@contextmanager
-def serve(model: Path, cluster: Path, *arguments: str, **extra_config: object) -> Iterator[Server]:
+def documented(cluster: Path, **extra_config: object) -> list[str]:
+    """The flags of the guide's command. The last one is the backend's configuration."""
     _, _, _, *flags, text = shlex.split(code_blocks("docs/use/engines/sglang.md", "sh")[0].replace("\\\n", ""))
     config = json.loads(text) | extra_config
-    config["quarry"].update(cluster=str(cluster), budget=60, training_run="tests")
-    command = [sys.executable, str(HERE / "launch_on_cpu.py"), *flags, json.dumps(config), *FLAGS.split()]
+    # A busy CPU can hold up a job for longer than the default budget.
+    config["quarry"].update(cluster=str(cluster), budget=60)
+    return [*flags, json.dumps(config)]
+
+
+@contextmanager
+def serve(model: Path | str, cluster: Path, *arguments: str, **extra_config: object) -> Iterator[Server]:
+    """Runs the guide's command with this model, and waits until the server shares."""
+    command = [sys.executable, str(HERE / "launch_on_cpu.py"), *documented(cluster, **extra_config), *FLAGS.split()]
     command += ["--model-path", str(model), *arguments]
     with running(command, ENVIRONMENT, READY) as log:
+        eventually(lambda: re.search("sharing as|shares no blocks", log.read_text(errors="replace")), TIMEOUT)
         yield Server(log)
