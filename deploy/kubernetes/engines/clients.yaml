@@ -16,7 +16,7 @@ spec:
       securityContext: { fsGroup: 7400 }
       containers:
         - name: client
-          image: localhost/quarry:0.4.0
+          image: localhost/quarry:0.5.0
           command: [sleep, infinity]
           env:
             - { name: QUARRY_CLUSTER, value: /etc/quarry/cluster.toml }

@@ -28,7 +28,7 @@ spec:
       tolerations: [{ key: nvidia.com/gpu, operator: Exists, effect: NoSchedule }]
       containers:
         - name: vllm
-          image: localhost/quarry-vllm:0.4.0
+          image: localhost/quarry-vllm:0.5.0
           command: [vllm, serve]
           args:
             - Qwen/Qwen3-0.6B
