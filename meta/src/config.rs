@@ -58,8 +58,6 @@ pub struct MetaConfig {
     pub eviction: Watermarks,
     /// The bytes of metadata that this node can hold; `None` for no limit. The smallest budget among the voters counts.
     pub metadata_budget: Option<u64>,
-    /// Whether a bootstrap enters the newest state version. Tests of updated clusters turn this off.
-    pub bootstraps_newest_version: bool,
     /// Interval between compaction rounds of a shard. A round moves at most 16 MiB of slots.
     pub compact_every: Duration,
     /// Timeout of calls that specify none.
@@ -106,7 +104,6 @@ impl MetaConfig {
             node_silence: Duration::from_secs(10),
             eviction: Watermarks::default(),
             metadata_budget: None,
-            bootstraps_newest_version: true,
             compact_every: Duration::from_secs(1),
             call_deadline: Duration::from_secs(10),
             drain: Duration::from_secs(10),

@@ -4,12 +4,9 @@
 //! loses only its copies in memory (*Durable means durable*).
 
 use crate::{groups::Groups, replica::hosted::PROPOSAL_TIMEOUT, shard::HostedShard};
-use quarry_meta_state::{
-    Feature,
-    shard::{
-        Ages, ShardCommand,
-        metadata::{Account, Part},
-    },
+use quarry_meta_state::shard::{
+    Ages, ShardCommand,
+    metadata::{Account, Part},
 };
 use quarry_raft::Term;
 use quarry_wire::ids::NamespaceId;
@@ -54,7 +51,7 @@ pub(crate) async fn run_evictor(groups: Arc<Groups>, index: usize) {
 fn over_their_limits(shard: &HostedShard) -> Vec<(NamespaceId, Account)> {
     let Some(budget) = shard.admission.budget() else { return Vec::new() };
     shard.hosted.read(|state| {
-        if !state.supports(Feature::MetadataBudget) || !budget.is_near(state.metadata()) {
+        if !budget.is_near(state.metadata()) {
             return Vec::new();
         }
         let mut over = Vec::from_iter(state.accounts(budget).filter(|(_, account)| account.excess() > 0));

@@ -15,8 +15,9 @@ use std::{
 };
 
 /// The storage version of a new folder. It covers all files outside the Raft folder, and rises with the state version.
-const STORAGE_VERSION: u32 = StateVersion::OLDEST.storage_version();
-const STORAGE_VERSIONS: RangeInclusive<u32> = STORAGE_VERSION..=StateVersion::NEWEST.storage_version();
+const STORAGE_VERSION: u32 = StateVersion::BASELINE.storage_version();
+const STORAGE_VERSIONS: RangeInclusive<u32> =
+    StateVersion::OLDEST.storage_version()..=StateVersion::NEWEST.storage_version();
 const RAFT: &str = "raft";
 /// The staging folder of a restore or a recovery.
 const STAGED: &str = "raft.next";
@@ -55,16 +56,18 @@ pub(crate) fn ensure_owner(dir: &Path, cluster: ClusterUuid, node: NodeId) -> Re
     }
 }
 
-/// Raises the storage version of a claimed folder to at least `version`, which closes it to older builds.
-/// Returns whether the version was lower.
-pub(crate) fn upgrade(dir: &Path, cluster: ClusterUuid, node: NodeId, version: u32) -> io::Result<bool> {
+/// Raises the storage version of a claimed folder to at least that of `version`, which closes it to the builds that
+/// cannot read that version. No other process may be using the folder.
+pub(crate) fn upgrade(dir: &Path, cluster: ClusterUuid, node: NodeId, version: StateVersion) -> Result<(), MetaError> {
     let file = dir.join("node");
-    let found = fs::read(&file)?;
-    if (version..=*STORAGE_VERSIONS.end()).any(|version| encode(version, cluster, node) == found) {
-        return Ok(false);
+    let disk = |source| MetaError::Disk { operation: format!("raise the version in {}", file.display()), source };
+    let found = fs::read(&file).map_err(disk)?;
+    if (version.storage_version()..=*STORAGE_VERSIONS.end()).any(|it| encode(it, cluster, node) == found) {
+        return Ok(());
     }
-    write_node_file(dir, &file, &encode(version, cluster, node))?;
-    Ok(true)
+    write_node_file(dir, &file, &encode(version.storage_version(), cluster, node)).map_err(disk)?;
+    tracing::info!(version = version.number(), "data folder upgraded: older builds cannot open it");
+    Ok(())
 }
 
 /// The cluster and node that own the folder.
@@ -140,7 +143,7 @@ fn read(file: &Path, bytes: &[u8]) -> Result<(ClusterUuid, NodeId), MetaError> {
         OwnerError::Checksum => invalid("a valid checksum".to_owned(), "damaged bytes".to_owned()),
     })?;
     if !STORAGE_VERSIONS.contains(&owner.storage_version) {
-        let expected = format!("storage version {STORAGE_VERSION} to {}", STORAGE_VERSIONS.end());
+        let expected = format!("storage version {} to {}", STORAGE_VERSIONS.start(), STORAGE_VERSIONS.end());
         return Err(invalid(expected, format!("storage version {}", owner.storage_version)));
     }
     Ok((owner.cluster, owner.node))
@@ -167,15 +170,16 @@ mod tests {
     }
 
     #[test]
-    fn an_upgraded_folder_opens_and_keeps_its_storage_version() {
+    fn a_folder_of_any_storage_version_opens_and_its_version_never_falls() {
         let dir = tempfile::tempdir().unwrap();
-        let version = || fs::read(dir.path().join("node")).unwrap()[8];
-        claim(dir.path(), CLUSTER, NodeId(1)).unwrap();
-        assert_eq!(version(), 1);
-        for (requested, expected, is_raised) in [(2, 2, true), (3, 3, true), (3, 3, false), (2, 3, false)] {
-            assert_eq!(upgrade(dir.path(), CLUSTER, NodeId(1), requested).unwrap(), is_raised);
+        let file = dir.path().join("node");
+        for stored in STORAGE_VERSIONS {
+            fs::write(&file, encode(stored, CLUSTER, NodeId(1))).unwrap();
             claim(dir.path(), CLUSTER, NodeId(1)).unwrap();
-            assert_eq!(version(), expected);
+            for version in [StateVersion::BASELINE, StateVersion::OLDEST] {
+                upgrade(dir.path(), CLUSTER, NodeId(1), version).unwrap();
+                assert_eq!(fs::read(&file).unwrap(), encode(stored.max(STORAGE_VERSION), CLUSTER, NodeId(1)));
+            }
         }
     }
 

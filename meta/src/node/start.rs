@@ -31,10 +31,10 @@ use crate::{
         AdminService, Allocator, ControlService, DurabilityService, NamespacesService, ObjectsService, RegistryService,
         status::StatusReporter,
     },
-    shard::HostedShard,
+    shard::{HostedShard, catalog},
     space::{eviction::Evictor, journals::Journals, purger, reclaimer},
 };
-use quarry_meta_state::{Directory, Shard, shard::Settings};
+use quarry_meta_state::{Directory, Shard, StateVersion, shard::Settings};
 use quarry_proto::{
     counters::Counters,
     multiplex::Services,
@@ -99,6 +99,11 @@ impl MetaNode {
             ..HostConfig::new(RaftNodeId(node.0), raft_dir)
         })
         .await?;
+        // The host holds the folder's lock now, and no group has written an entry that older builds cannot read.
+        let dir = config.data_dir.clone();
+        tokio::task::spawn_blocking(move || disk::upgrade(&dir, cluster, node, StateVersion::BASELINE))
+            .await
+            .map_err(|error| MetaError::Disk { operation: "mark the folder".to_owned(), source: error.into() })??;
         let encryption = Encryption::start(config.data_dir.clone(), &host).await?;
         #[expect(clippy::disallowed_methods, reason = "a seeded id would repeat after the folder is lost")]
         let new_folder = FolderId(rand::random());
@@ -120,6 +125,7 @@ impl MetaNode {
             let state = Shard::new(id, Settings::new(FIRST_GENERATION, config.shards));
             let hosted = start_group(&host, GroupId(id.0), state, &mut tasks).await?;
             tasks.spawn(feed::follow(Arc::clone(&directory), Arc::clone(&hosted)));
+            tasks.spawn(catalog::follow_durable(Arc::clone(&directory), Arc::clone(&hosted)));
             tasks.spawn(crate::datanodes::purge::run(Arc::clone(&directory), Arc::clone(&hosted)));
             shards.push(HostedShard::new(id, hosted, Arc::clone(&namespaces)));
         }
@@ -186,13 +192,12 @@ impl MetaNode {
         let journals = Arc::new(Journals::new(Arc::clone(&groups), Arc::clone(&liveness), holders));
         let origins = Arc::new(Origins::new(Arc::clone(&config), objects, Arc::clone(&groups), Arc::clone(&liveness)));
         let keeps = Keeps { groups: Arc::clone(&groups), leaders: Arc::new(Leaders::new(Arc::clone(&config))) };
-        spawn_object_tasks(&keeps, objects, &groups, &origins, &journals, &upgrader, &mut tasks);
+        spawn_object_tasks(&keeps, objects, &groups, &origins, &journals, &mut tasks);
         let allocator = Arc::new(Allocator::new(
             Arc::clone(&config),
             Arc::clone(&groups),
             Arc::clone(&liveness),
             Arc::clone(&journals),
-            Arc::clone(&upgrader),
         ));
         let durability = DurabilityService::new(
             Arc::clone(&gate),
@@ -200,7 +205,6 @@ impl MetaNode {
             Arc::clone(&groups),
             Arc::clone(&liveness),
             Arc::clone(&allocator),
-            Arc::clone(&upgrader),
         );
         tasks.spawn(purger::run(Arc::clone(&groups)));
         let namespaces =
@@ -211,7 +215,6 @@ impl MetaNode {
             settings: objects,
             groups: Arc::clone(&groups),
             allocator: Arc::clone(&allocator),
-            upgrader: Arc::clone(&upgrader),
             origins,
             journals,
             keeps,
@@ -226,7 +229,6 @@ impl MetaNode {
             Arc::clone(&groups),
             Arc::clone(&liveness),
             allocator,
-            Arc::clone(&upgrader),
         );
         let registry =
             RegistryService::new(Arc::clone(&gate), Arc::clone(&config), host.clone(), Arc::clone(&groups), liveness);
@@ -373,7 +375,6 @@ fn spawn_object_tasks(
     groups: &Arc<Groups>,
     origins: &Arc<Origins>,
     journals: &Arc<Journals>,
-    upgrader: &Arc<Upgrader>,
     tasks: &mut JoinSet<()>,
 ) {
     tasks.spawn(Arc::clone(origins).run());
@@ -382,8 +383,7 @@ fn spawn_object_tasks(
     for index in 0..groups.shards.len() {
         let groups = Arc::clone(groups);
         let origins = Arc::clone(origins);
-        let upgrader = Arc::clone(upgrader);
-        tasks.spawn(Uploader { config, groups, origins, markers: Arc::clone(&markers), upgrader, index }.run());
+        tasks.spawn(Uploader { config, groups, origins, markers: Arc::clone(&markers), index }.run());
         tasks.spawn(keeps.clone().run(index));
     }
 }

@@ -14,7 +14,7 @@ use super::{
 use crate::replica::hosted::PROPOSAL_TIMEOUT;
 use futures::future::join_all;
 use parking_lot::Mutex;
-use quarry_meta_state::{Feature, directory::DirectoryCommand};
+use quarry_meta_state::directory::DirectoryCommand;
 use quarry_proto::{rpc, v1};
 use quarry_wire::{
     ids::{NamespaceId, NodeId},
@@ -208,8 +208,7 @@ impl Origins {
         let directory = &self.groups.directory;
         for (name, Folder { identity, .. }) in folders {
             if let Some(identity) = identity
-                && directory
-                    .read(|state| state.supports(Feature::FolderIdentities) && state.folder_identity(name).is_none())
+                && directory.read(|state| state.folder_identity(name).is_none())
                 && directory.leads().is_ok()
             {
                 let command = DirectoryCommand::IdentifyFolder { name: name.clone(), identity: identity.clone() };

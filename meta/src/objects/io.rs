@@ -66,8 +66,10 @@ pub trait SingleUploadIo {
     /// Counts an upload against the limit of its node until it is dropped.
     type Permit;
 
-    /// Whether a small object may be uploaded by one request. Before state version 9, a leader may trust an abort.
-    fn allows_single(&self) -> bool;
+    /// Whether a small object may be uploaded by one request. A simulation says no, to stage objects of any size.
+    fn allows_single(&self) -> bool {
+        true
+    }
     /// A node that may send that request without a HEAD, and the origin's time at its last one.
     fn recent_contact(&self, layout: Layout) -> Option<(NodeId, u64)>;
     /// Checks that the request can be sent, and waits until `node` has room for it.

@@ -9,7 +9,7 @@ use super::leaders::Leaders;
 use crate::{calls::refusals, groups::Groups, replica::hosted::PROPOSAL_TIMEOUT, shard::HostedShard};
 use futures::future::{join_all, try_join_all};
 use quarry_meta_state::{
-    Feature, Shard,
+    Shard,
     shard::objects::{Keeper, ObjectCommand},
 };
 use quarry_proto::{refusal::Refusal, rpc, v1};
@@ -154,11 +154,7 @@ pub(super) async fn add_keeper(
     names: &[Named],
     deadline: Instant,
 ) -> Result<(), Refusal> {
-    let read = |state: &Shard, _| (state.unkept(keeper, names), state.supports(Feature::Keeps));
-    let (unkept, supports_keeps) = shard.hosted.read_linearized(deadline, read).await?;
-    if !unkept.is_empty() && !supports_keeps {
-        return Err(refusals::not_ready("the shard has not entered state version 11 yet", refusals::RETRY));
-    }
+    let unkept = shard.hosted.read_linearized(deadline, |state, _| state.unkept(keeper, names)).await?;
     let mut proposals = Vec::new();
     for names in unkept.chunks(OBJECTS_PER_CALL_MAX) {
         proposals.push(

@@ -11,10 +11,7 @@ use crate::{
     replica::hosted::PROPOSAL_TIMEOUT,
     shard::{HostedShard, objects::Progress},
 };
-use quarry_meta_state::{
-    Feature,
-    shard::objects::{ObjectCommand, ObjectId, ObjectRecord, ObjectResult, UploadEnd},
-};
+use quarry_meta_state::shard::objects::{ObjectCommand, ObjectId, ObjectRecord, ObjectResult, UploadEnd};
 use quarry_proto::{
     refusal::Refusal,
     rpc,
@@ -122,10 +119,6 @@ impl StagedUploadIo for LeaderIo<'_> {
 
 impl SingleUploadIo for LeaderIo<'_> {
     type Permit = OwnedSemaphorePermit;
-
-    fn allows_single(&self) -> bool {
-        self.shard.supports(Feature::SingleRequestUploads)
-    }
 
     fn recent_contact(&self, layout: Layout) -> Option<(NodeId, u64)> {
         let namespace = self.id.namespace;

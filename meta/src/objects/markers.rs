@@ -17,7 +17,7 @@ use super::{
 use crate::{groups::Groups, metrics, replica::hosted::PROPOSAL_TIMEOUT, shard::HostedShard};
 use futures::future::{join_all, try_join_all};
 use quarry_meta_state::{
-    Feature, Shard,
+    Shard,
     shard::objects::{Detail, Keeper, NamedStatus, ObjectCommand, ObjectRecord, UploadEnd},
 };
 use quarry_proto::{
@@ -74,7 +74,7 @@ impl Markers {
             status = status.and(NamedStatus::Unrecoverable(Detail::new(format!("page {page} is lost"))));
         }
 
-        let is_unrecoverable = matches!(status, NamedStatus::Unrecoverable(_)) && shard.supports(Feature::Keeps);
+        let is_unrecoverable = matches!(status, NamedStatus::Unrecoverable(_));
         let (end, outcome) = match status {
             NamedStatus::Uploaded => {
                 return match attempt.run(start).await {

@@ -16,8 +16,8 @@ use super::{
 use crate::{
     config::ObjectsConfig,
     groups::Groups,
-    members::upgrade::Upgrader,
     replica::hosted::PROPOSAL_TIMEOUT,
+    shard::catalog,
     shard::{HostedShard, objects::REQUESTED_MAX},
 };
 use quarry_meta_state::{
@@ -52,7 +52,6 @@ pub(crate) struct Uploader {
     pub(crate) groups: Arc<Groups>,
     pub(crate) origins: Arc<Origins>,
     pub(crate) markers: Arc<Markers>,
-    pub(crate) upgrader: Arc<Upgrader>,
     pub(crate) index: usize,
 }
 
@@ -148,7 +147,8 @@ impl Uploader {
         shard.hosted.read(|state| new.retain(|id| state.namespace(*id).is_some() && !state.holds_objects(*id)));
         for namespace in new {
             if let Err(refusal) =
-                self.upgrader.ensure_objects(shard, namespace, Instant::now() + PROPOSAL_TIMEOUT).await
+                catalog::ensure_objects(&self.groups.directory, shard, namespace, Instant::now() + PROPOSAL_TIMEOUT)
+                    .await
             {
                 tracing::debug!(shard = shard.id.0, %namespace, %refusal, "objects not enabled");
                 return;

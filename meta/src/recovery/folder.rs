@@ -3,7 +3,7 @@
 use super::{error::RecoveryError, state::ClusterState};
 use crate::folder::disk;
 use quarry_encryption::KeyStore;
-use quarry_meta_state::Directory;
+use quarry_meta_state::{Directory, StateVersion};
 use quarry_raft::RaftNodeId;
 use quarry_wire::ids::{ClusterUuid, Generation, NodeId};
 use std::{
@@ -72,6 +72,7 @@ pub(super) fn install(
     quarry_raft::create_folder(&disk::staged(dir), RaftNodeId(node.0), generation.0, &members, seeds, keys)?;
     // The staged folder prevents a node from starting here until it is moved into place.
     disk::ensure_owner(dir, cluster, node)?;
+    disk::upgrade(dir, cluster, node, StateVersion::BASELINE)?;
     disk::install_staged(dir, kept.as_deref()).map_err(|source| RecoveryError::Disk {
         operation: format!("put the new folder into {}", dir.display()),
         source,

@@ -73,7 +73,8 @@ impl ClusterState {
         self.shards.iter().map(|(shard, _)| shard.generation()).fold(self.directory.0.generation(), Ord::max)
     }
 
-    /// Invalidates all memory, registers `metas`, and retires every meta node that is not in `retained`.
+    /// Raises all groups to the baseline state version, invalidates all memory, registers `metas`, and retires every meta
+    /// node that is not in `retained`.
     pub(super) fn begin_generation(
         &mut self,
         generation: Generation,
@@ -81,7 +82,11 @@ impl ClusterState {
         metas: &[NewMeta],
         revocations: Option<Signed<Revocations>>,
     ) -> Result<(), RecoveryError> {
+        for (shard, _) in &mut self.shards {
+            shard.apply(shard.log_time(), ShardCommand::ENTER_BASELINE);
+        }
         let directory = &mut self.directory.0;
+        directory.apply(directory.log_time(), DirectoryCommand::ENTER_BASELINE);
         apply(directory, DirectoryCommand::RaiseGeneration { generation })?;
         // Collect these first, because the list may revoke their certificates.
         let is_dropped = |node: &NodeId| !retained.contains(node) && directory.regions_of(*node).next().is_none();

@@ -32,7 +32,7 @@ pub(crate) struct GrantPlanRequest {
     pub(crate) request: GrantRequest,
     pub(crate) bounds: Bounds,
     pub(crate) preference: Preference,
-    /// Set for a durable namespace, once its shard is at state version 7.
+    /// Set for a durable namespace, once its shard keeps a catalog.
     pub(crate) terms: Option<Terms>,
 }
 
@@ -116,7 +116,7 @@ pub(crate) fn plan(
         .collect()
 }
 
-/// The policy of a durable namespace, even if the shard is still at state version 6.
+/// The policy of a durable namespace, even if the shard keeps no catalog yet.
 pub(crate) fn durable_policy(state: &Shard, namespace: NamespaceId) -> Option<Policy> {
     state.namespace(namespace).map(|known| known.policy).filter(|policy| policy.class == Class::Durable)
 }

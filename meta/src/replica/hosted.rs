@@ -14,7 +14,13 @@ use crate::{
 use quarry_proto::{confirmation::Confirmation, refusal::Refusal};
 use quarry_raft::{Group, GroupId, GroupStatus, Term};
 use quarry_wire::units::LogTime;
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 use tokio::{
     sync::watch,
     time::{Instant, sleep, timeout_at},
@@ -30,6 +36,8 @@ pub(crate) struct Hosted<S: Replicated> {
     pub(crate) group: Group<StateMachine<S>>,
     proposer: Proposer<S>,
     keeper: Arc<Timekeeper>,
+    /// Set once the replica has the baseline state version, so that [`Self::leads`] need not lock the state.
+    has_baseline: AtomicBool,
 }
 
 impl<S: Replicated> Hosted<S> {
@@ -37,7 +45,7 @@ impl<S: Replicated> Hosted<S> {
     pub(crate) fn new(group: Group<StateMachine<S>>) -> (Self, impl Future<Output = ()> + Send) {
         let keeper = Arc::new(Timekeeper::default());
         let (proposer, work) = Proposer::new(group.clone(), Arc::clone(&keeper));
-        (Self { group, proposer, keeper }, work)
+        (Self { group, proposer, keeper, has_baseline: AtomicBool::new(false) }, work)
     }
 
     pub(crate) fn id(&self) -> GroupId {
@@ -79,8 +87,21 @@ impl<S: Replicated> Hosted<S> {
         self.read(S::clone)
     }
 
-    /// The current term, if this node leads and has applied all entries that earlier leaders committed.
+    /// The current term, if this node leads, has applied all entries that earlier leaders committed, and has raised the
+    /// group to the baseline state version.
     pub(crate) fn leads(&self) -> Result<Term, Refusal> {
+        let term = self.elected_term()?;
+        if !self.has_baseline.load(Ordering::Relaxed) {
+            if !self.read(S::has_baseline) {
+                let why = format!("the leader of group {} is still raising its state version", self.id());
+                return Err(refusals::not_ready(why, refusals::RETRY));
+            }
+            self.has_baseline.store(true, Ordering::Relaxed);
+        }
+        Ok(term)
+    }
+
+    fn elected_term(&self) -> Result<Term, Refusal> {
         match self.group.leads() {
             Some((term, Some(_))) => Ok(term),
             Some((_, None)) => Err(refusals::not_ready(
@@ -154,13 +175,17 @@ impl<S: Replicated> Hosted<S> {
     }
 
     /// Proposes ticks, as scheduled by [`stamp_due`], while this node leads and the state has a pending deadline.
-    /// Returns when the group stops.
+    /// A group below the baseline state version gets one at once, which makes the proposer raise it. Returns when the
+    /// group stops.
     pub(crate) async fn run_ticker(self: Arc<Self>) {
         let mut watch = self.watch();
         loop {
             watch.mark_unchanged();
-            let due = self.leads().ok().and_then(|term| {
+            let due = self.elected_term().ok().and_then(|term| {
                 self.read(|state| {
+                    if !state.has_baseline() {
+                        return Some(Duration::ZERO);
+                    }
                     let due = stamp_due(state.log_time(), state.next_deadline())?;
                     Some(due.since(self.stamp(term, state)))
                 })

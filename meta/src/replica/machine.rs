@@ -6,7 +6,7 @@ use crate::replica::{
     revocations,
 };
 use quarry_meta_state::{
-    Directory, Entry, Shard,
+    Directory, Entry, Shard, StateVersion,
     directory::{DirectoryCommand, DirectoryOutcome},
     shard::{ShardCommand, ShardOutcome},
 };
@@ -26,7 +26,11 @@ pub(crate) trait Replicated: Clone + Send + Sync + 'static {
     /// Why a command was not planned or not proposed. It may carry a cause that the wire refusal omits.
     type Error: From<Refusal> + Send + 'static;
 
+    /// The command that raises the state to [`StateVersion::BASELINE`].
+    const ENTER_BASELINE: Self::Command;
+
     fn apply(&mut self, at: LogTime, command: Self::Command) -> Self::Outcome;
+    fn has_baseline(&self) -> bool;
     fn log_time(&self) -> LogTime;
     /// The last feed change applied (shard) or produced (directory).
     fn feed_position(&self) -> FeedNumber;
@@ -55,8 +59,13 @@ impl Replicated for Directory {
     type PlanRequest = Signed<Revocations>;
     type Error = Refusal;
 
+    const ENTER_BASELINE: DirectoryCommand = DirectoryCommand::ENTER_BASELINE;
+
     fn apply(&mut self, at: LogTime, command: DirectoryCommand) -> DirectoryOutcome {
         Self::apply(self, at, command)
+    }
+    fn has_baseline(&self) -> bool {
+        self.has_entered(StateVersion::BASELINE)
     }
     fn log_time(&self) -> LogTime {
         Self::log_time(self)
@@ -93,8 +102,13 @@ impl Replicated for Shard {
     type PlanRequest = GrantPlanRequest;
     type Error = GrantError;
 
+    const ENTER_BASELINE: ShardCommand = ShardCommand::ENTER_BASELINE;
+
     fn apply(&mut self, at: LogTime, command: ShardCommand) -> ShardOutcome {
         Self::apply(self, at, command)
+    }
+    fn has_baseline(&self) -> bool {
+        self.has_entered(StateVersion::BASELINE)
     }
     fn log_time(&self) -> LogTime {
         Self::log_time(self)

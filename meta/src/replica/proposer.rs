@@ -9,6 +9,9 @@
 //!
 //! A *planned* command, such as a grant, is derived from the state when its entry is built. Only one entry with such
 //! commands is in flight, so that each plan sees the effects of the earlier ones.
+//!
+//! A group below the baseline state version is raised by an entry of its own first, so that no command of this node is
+//! planned for, or applied to, an earlier version.
 
 use crate::{
     calls::refusals,
@@ -21,7 +24,7 @@ use crate::{
 use ::metrics::Histogram;
 use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
-use quarry_meta_state::entry;
+use quarry_meta_state::{StateVersion, entry};
 use quarry_proto::refusal::Refusal;
 use quarry_raft::{Group, Role, Term};
 use quarry_wire::{limits::COMMAND_BYTES_MAX, units::LogTime};
@@ -109,6 +112,7 @@ impl<S: Replicated> Proposer<S> {
             plan_requests: VecDeque::new(),
             planning: false,
             term_id: None,
+            has_baseline: false,
             in_flight: FuturesUnordered::new(),
             sizes: metrics::proposal_commands(group.id()),
         };
@@ -168,6 +172,8 @@ struct Driver<S: Replicated> {
     planning: bool,
     /// The last term that needed a random ID, and that ID.
     term_id: Option<(Term, u64)>,
+    /// Whether the group is known to have the baseline state version.
+    has_baseline: bool,
     in_flight: FuturesUnordered<BoxFuture<'static, FinishedEntry>>,
     /// Commands per entry.
     sizes: Histogram,
@@ -233,6 +239,12 @@ impl<S: Replicated> Driver<S> {
             Ok(term) => term,
             Err(refusal) => return self.reject_pending(&refusal),
         };
+        if !self.has_baseline {
+            if let Err(refusal) = enter_baseline(self.group.clone(), Arc::clone(&self.keeper), term).await {
+                return self.reject_pending(&refusals::not_proposed(refusal));
+            }
+            self.has_baseline = true;
+        }
         while self.buffered_bytes < COMMAND_BYTES_MAX
             && let Ok(submission) = self.receiver.try_recv()
         {
@@ -387,6 +399,25 @@ async fn leading_term<S: Replicated>(group: Group<StateMachine<S>>) -> Result<Te
             _ => return Err(refusals::not_leader(status.group, status.leader)),
         }
     }
+}
+
+/// Raises the group to the baseline state version, unless it has it, and waits until that is applied.
+async fn enter_baseline<S: Replicated>(
+    group: Group<StateMachine<S>>,
+    keeper: Arc<Timekeeper>,
+    term: Term,
+) -> Result<(), Refusal> {
+    let (has_baseline, log_time) =
+        group.with(|machine, _| (machine.state().has_baseline(), machine.state().log_time()));
+    if has_baseline {
+        return Ok(());
+    }
+    let command = entry::encode_command(&S::ENTER_BASELINE).expect("the command has no fields");
+    let at = keeper.stamp(term, Instant::now(), || log_time);
+    let entry = entry::join(at, [command.as_slice()].into_iter()).expect("one small command fits in an entry");
+    group.propose_in(term, entry.into()).await.map_err(|error| refusals::proposal_refused(group.id(), error))?;
+    tracing::info!(group = %group.id(), version = StateVersion::BASELINE.number(), "state version raised");
+    Ok(())
 }
 
 /// Encodes a command, or refuses it if it cannot fit in an entry.

@@ -16,7 +16,7 @@ use crate::{
     space::purger::{leftovers, total_leftovers},
 };
 use quarry_meta_state::{
-    Directory, Feature, RequestRefusal, Shard,
+    Directory, RequestRefusal, Shard,
     directory::{
         DirectoryCommand, DirectoryOutcome, NamespaceCommand, Policy, Removal, SettingsChange,
         namespaces::NamespaceRefusal,
@@ -50,7 +50,6 @@ impl NamespacesService {
         let namespace = NamespaceId(request.namespace);
         let change = settings_change(&request)?;
         let read = |directory: &Directory, _| {
-            check_version(directory)?;
             check_namespace(directory, namespace)?;
             let policy = directory.namespace(namespace).expect("it was checked above").policy;
             if let Some(quota_bytes) = change.quota_bytes {
@@ -82,9 +81,8 @@ impl NamespacesService {
         if name.len() > NAMESPACE_NAME_BYTES_MAX {
             return Err(refusals::too_large("name", NAMESPACE_NAME_BYTES_MAX, name.len()));
         }
-        let read =
-            |directory: &Directory, _| check_version(directory).map(|()| Some(directory.namespace_named(&name)?.id));
-        if let Some(namespace) = self.groups.directory.read_linearized(deadline, read).await?? {
+        let read = |directory: &Directory, _| Some(directory.namespace_named(&name)?.id);
+        if let Some(namespace) = self.groups.directory.read_linearized(deadline, read).await? {
             self.groups.shards.iter().try_for_each(|shard| shard.check_history(namespace))?;
         }
         let command = NamespaceCommand::Delete { request, name: name.clone(), drop_unuploaded, abandon_origin };
@@ -112,9 +110,7 @@ impl NamespacesService {
 
     async fn progress(&self, namespace: NamespaceId, deadline: Instant) -> Result<v1::DeleteProgressReply, Refusal> {
         let read = |directory: &Directory, _| match directory.removal(namespace) {
-            None => {
-                check_version(directory).and_then(|()| check_namespace(directory, namespace)).map(|()| Phase::InUse)
-            }
+            None => check_namespace(directory, namespace).map(|()| Phase::InUse),
             Some(Removal::Closing { .. }) => Ok(Phase::Closing),
             Some(Removal::Purging { .. }) => Ok(Phase::Purging),
             Some(Removal::Gone) => Ok(Phase::Gone),
@@ -157,16 +153,8 @@ impl NamespacesService {
     }
 
     fn check_clearable(&self, namespace: NamespaceId) -> Result<(), Refusal> {
-        // The local directory replica may lag behind a shard.
-        if !self.groups.shards.iter().any(|shard| shard.supports(Feature::NamespaceChanges)) {
-            self.groups.directory.read(check_version)?;
-        }
         self.groups.directory.read(|directory| check_namespace(directory, namespace))
     }
-}
-
-fn check_version(directory: &Directory) -> Result<(), Refusal> {
-    if directory.supports(Feature::NamespaceChanges) { Ok(()) } else { Err(Refusal::upgrade_unfinished()) }
 }
 
 fn settings_change(request: &v1::SetNamespaceRequest) -> Result<SettingsChange, Refusal> {

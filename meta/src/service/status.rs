@@ -127,7 +127,7 @@ impl StatusReporter {
                 .filter_map(|shard| self.durable_status(&shard.hosted.frozen()))
                 .collect(),
             state_version_read: StateVersion::NEWEST.number().into(),
-            state_version: crate::members::upgrade::entered_version(&self.groups),
+            state_version: crate::members::upgrade::in_use(&self.groups).number().into(),
             namespace_uses: usage::counts(&self.groups),
             footprints: usage::footprints(&self.groups),
             eviction_off: self.config.eviction.low == 0,
@@ -155,7 +155,7 @@ impl StatusReporter {
         nodes
     }
 
-    /// The census of a shard at state version 7.
+    /// The census of a shard that keeps a catalog.
     fn durable_status(&self, state: &Shard) -> Option<v1::DurableStatus> {
         if !state.is_durable_enabled() {
             return None;

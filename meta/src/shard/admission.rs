@@ -10,7 +10,7 @@ use crate::{
 };
 use parking_lot::Mutex;
 use quarry_meta_state::{
-    Feature, Shard,
+    Shard,
     shard::{
         metadata::{Account, Budget, Part, kept_grant_bytes, kept_request_bytes},
         objects::{MultipartStep, ObjectCommand},
@@ -242,15 +242,10 @@ impl Admitter {
         Err(Refusal::NoSpace(v1::NoSpace { resource, retry_after_ms: millis(WAIT_MAX), ..Default::default() }))
     }
 
-    /// Returns `None` unless a budget is enforced.
+    /// Returns `None` if no voter has a budget.
     fn account(&self, namespace: NamespaceId) -> Option<Account> {
         let budget = self.budget()?;
-        self.replica.read(|state| {
-            if !state.supports(Feature::MetadataBudget) {
-                return None;
-            }
-            Some(Account { budget, own: state.metadata_of(namespace), total: state.metadata() })
-        })
+        Some(self.replica.read(|state| Account { budget, own: state.metadata_of(namespace), total: state.metadata() }))
     }
 
     /// Delays a request of a paced namespace. Returns false at once if its turn is too far away.

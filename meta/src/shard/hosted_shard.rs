@@ -29,7 +29,7 @@ use crate::{
     },
 };
 use quarry_meta_state::{
-    Feature, Shard,
+    Shard,
     shard::{
         ShardCommand, ShardOutcome, Version9Command,
         objects::{ObjectCommand, ObjectResult},
@@ -99,11 +99,6 @@ impl HostedShard {
         }
     }
 
-    /// Whether the local replica's state version has `feature`.
-    pub(crate) fn supports(&self, feature: Feature) -> bool {
-        self.hosted.read(|state| state.supports(feature))
-    }
-
     /// Raises the lease horizon if necessary, so that it covers a lease of `wanted`.
     pub(crate) async fn cover_lease(&self, wanted: Duration, deadline: Instant) -> Result<(), Refusal> {
         self.horizon.ensure_covers(&self.hosted, wanted, deadline).await
@@ -171,7 +166,7 @@ impl HostedShard {
         Err(refusals::not_ready(why, Duration::from_secs(1)))
     }
 
-    /// Admits and proposes a command of state version 8, and waits until it is applied.
+    /// Admits and proposes a command about objects, and waits until it is applied.
     pub(crate) async fn propose_object(
         &self,
         command: ObjectCommand,
@@ -215,15 +210,12 @@ impl HostedShard {
         true
     }
 
-    /// Proposes the eviction command of the shard's state version.
+    /// Proposes the eviction of `victims`, which get no lease meanwhile.
     pub(crate) async fn propose_eviction(
         &self,
         victims: &[GrantId],
         deadline: Instant,
     ) -> Result<AppliedCommand<ShardOutcome>, Refusal> {
-        if !self.supports(Feature::ColdEviction) {
-            return self.hosted.propose(ShardCommand::Evict { victims: victims.to_vec() }, deadline).await;
-        }
         let term = self.hosted.leads()?;
         let blocked = self.hosted.read(|state| self.leases.block(term, state, victims));
         let blocked = blocked.ok_or_else(|| refusals::not_ready("the leader's term has ended", refusals::RETRY))?;

@@ -7,6 +7,7 @@
 //! | `hosted_shard` | the replica and all the parts below |
 //! | `read_leases`, `slab_leases`, `recent` | granting leases, and recording them by slab and by value |
 //! | `admission`, `turns` | which requests the metadata budget and the disks have room for, and when |
+//! | `catalog` | telling the shard about namespaces of durable values and of objects |
 //! | `suspend` | whether a read may rely on the leader lease |
 //! | `tree` | the Merkle trees from which descriptors get their paths |
 //! | `homes` | the history from which home sets are derived |
@@ -20,6 +21,7 @@
 
 pub(crate) mod admission;
 pub(crate) mod allowance;
+pub(crate) mod catalog;
 pub(crate) mod disk_loads;
 pub(crate) mod disk_moves;
 pub(crate) mod drains;

@@ -6,7 +6,7 @@
 
 use parking_lot::Mutex;
 use quarry_meta_state::{
-    Feature, Shard,
+    Shard,
     shard::{PinRequest, PinShare},
 };
 use quarry_proto::{refusal::Refusal, v1};
@@ -51,7 +51,7 @@ impl PinLimit {
     pub(crate) fn admit(&self, state: &Shard, pin: &PinRequest) -> Result<AdmittedPin<'_>, Refusal> {
         let is_neighbour = |other| other != pin.namespace && !state.is_deleted(other);
         // A repeated request must get its first outcome.
-        if !state.supports(Feature::PinShares) || !self.any_lacks_room(is_neighbour) || state.has_outcome(pin.request) {
+        if !self.any_lacks_room(is_neighbour) || state.has_outcome(pin.request) {
             return Ok(AdmittedPin { limit: self, bytes: 0 });
         }
         self.reserve(state.bytes_to_pin(pin.namespace, &pin.keys), state.pin_share(pin.namespace))

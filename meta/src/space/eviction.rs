@@ -1,9 +1,8 @@
 //! Keeps memory free on every data node by evicting the least recently used cache slabs.
 //!
 //! Each shard has one task, active only on its leader. The task runs when the shard changes or a grant reports a
-//! shortage. [`Shard::cold_victims`] selects the slabs, or [`Shard::victims`] before state version 9, and the state
-//! machine validates them. Leases are not replicated: a new leader treats every slab as leased until the horizon that
-//! it inherits.
+//! shortage. [`Shard::cold_victims`] selects the slabs, and the state machine validates them. Leases are not
+//! replicated: a new leader treats every slab as leased until the horizon that it inherits.
 //!
 //! Eviction is deferred while memory is available without it: unlent extents, or extents that other shards can return
 //! or compact ([`lending::expected_extents`]). The wait is bounded, so that a stalled donor cannot block another shard,
@@ -26,7 +25,7 @@ use crate::{
     shard::{HostedShard, VICTIMS_MAX, eviction::Shortages, recent::RecentLeases},
 };
 use quarry_meta_state::{
-    Feature, Shard,
+    Shard,
     lending::IncomingExtent,
     shard::{Ages, Need, Pace, REACTION, Shortage, SlabUse, SlotRef, Victim},
 };
@@ -207,11 +206,6 @@ impl Evictor {
         if state.is_evicting() {
             // The shard's own cold slabs are free sooner than a donor's extent.
             expected.clear();
-        } else if shortages.is_empty() && wanted.is_none() && !state.supports(Feature::ColdEviction) {
-            // From version 9 on, a shard can be below its watermark before it counts as short, and still waits for
-            // donors.
-            let own = state.memory();
-            expected.retain(|node, _| own.needs(*node));
         }
         let mut incoming = waits.pending(&expected, began);
         if !incoming.is_empty() {
@@ -268,7 +262,7 @@ impl Evictor {
 /// The recently leased values of each victim, if they are at most half of its values. Moving a slab that is read as a
 /// whole gains nothing, and neither does moving out of a cold one: the old slots would wait for the horizon.
 fn recently_leased(state: &Shard, values: &RecentLeases, victims: &[Victim], now: LogTime) -> Vec<SlotRef> {
-    let is_cold = |victim: &Victim| state.supports(Feature::ColdEviction) && victim.wait <= REACTION;
+    let is_cold = |victim: &Victim| victim.wait <= REACTION;
     let recent = victims.iter().filter(|victim| victim.last_used.after(RECENT_LEASE_WINDOW) > now && !is_cold(victim));
     let leased = recent.map(|victim| {
         let all = state.places_in(victim.grant);
@@ -284,7 +278,7 @@ fn victims(shard: &HostedShard, state: &Shard, pace: Pace, need: Need<'_>, ages:
     let awaited = shard.tier.awaited_slabs(Instant::now());
     if need.watermarks.low == 0 {
         Vec::new()
-    } else if state.supports(Feature::ColdEviction) {
+    } else {
         state.cold_victims(need, pace, &shard.homes.rates(), &shard.reclaim.draining(), ages, |slab| {
             if awaited.contains(&slab) {
                 // This only ranks the slab. Its quarantine counts from its real leases.
@@ -293,8 +287,6 @@ fn victims(shard: &HostedShard, state: &Shard, pace: Pace, need: Need<'_>, ages:
                 shard.leases.of(slab)
             }
         })
-    } else {
-        state.victims(need, |slab| shard.leases.of(slab).last_used)
     }
 }
 

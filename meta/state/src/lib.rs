@@ -28,9 +28,10 @@ pub mod shard;
 mod snapshot;
 mod version;
 
+use features::Feature;
+
 pub use directory::Directory;
 pub use entry::{Entry, EntryError};
-pub use features::Feature;
 pub use invariant::{Invariant, Violation};
 pub use requests::{RequestId, RequestRefusal};
 pub use shard::Shard;

@@ -1,12 +1,19 @@
 //! The table of state versions. Code, tests and documents name a version by its number.
 //!
 //! A state version fixes the layout of snapshots and the set of commands. `features.rs` lists the behaviours that each
-//! one allows, and `docs/internals/formats.md` describes the layouts and how to add a version.
+//! one changes, and `docs/internals/formats.md` describes the layouts and how to add a version.
+
+use crate::{
+    Directory, Shard,
+    directory::DirectoryCommand,
+    shard::{Settings, ShardCommand},
+};
+use quarry_wire::{ids::ShardId, units::LogTime};
 
 /// A state version that this build can replicate. Each includes the earlier ones.
 ///
-/// A cluster enters versions 7 and 8 when it first needs them. It enters the later ones at its bootstrap, or at the end
-/// of an upgrade.
+/// The versions before [`Self::BASELINE`] occur only in stored logs and snapshots. A cluster enters a later one at its
+/// bootstrap, or at the end of an upgrade.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum StateVersion {
     /// The version of release f06f9ad.
@@ -34,6 +41,8 @@ struct Row {
 impl StateVersion {
     /// The version of a state to which no command of a later version was applied.
     pub const OLDEST: Self = Self::V6;
+    /// The oldest version that is served. A leader raises its group to it before it does anything else.
+    pub const BASELINE: Self = Self::V12;
     /// The version of a new cluster.
     pub const NEWEST: Self = Self::V12;
 
@@ -66,5 +75,39 @@ impl StateVersion {
     #[must_use]
     pub const fn adds(self) -> &'static str {
         self.row().adds
+    }
+}
+
+impl ShardCommand {
+    /// Raises a shard from any earlier version to [`StateVersion::BASELINE`].
+    pub const ENTER_BASELINE: Self = Self::EnableVersion12;
+    /// Raises a shard to [`StateVersion::NEWEST`].
+    pub const ENTER_NEWEST: Self = Self::EnableVersion12;
+}
+
+impl DirectoryCommand {
+    /// Raises the directory from any earlier version to [`StateVersion::BASELINE`].
+    pub const ENTER_BASELINE: Self = Self::EnableVersion12;
+    /// Raises the directory to [`StateVersion::NEWEST`].
+    pub const ENTER_NEWEST: Self = Self::EnableVersion12;
+}
+
+impl Shard {
+    /// An empty shard as a new cluster has it, for tests and benchmarks. A replica starts from [`Shard::new`].
+    #[must_use]
+    pub fn newest(id: ShardId, settings: Settings) -> Self {
+        let mut shard = Self::new(id, settings);
+        shard.apply(LogTime(0), ShardCommand::ENTER_NEWEST);
+        shard
+    }
+}
+
+impl Directory {
+    /// An empty directory as a new cluster has it, for tests and benchmarks. A replica starts from [`Directory::new`].
+    #[must_use]
+    pub fn newest() -> Self {
+        let mut directory = Self::new();
+        directory.apply(LogTime(0), DirectoryCommand::ENTER_NEWEST);
+        directory
     }
 }

@@ -224,6 +224,17 @@ impl Cluster {
         self.restart_as(id, self.shards).await;
     }
 
+    /// Stops all nodes, and starts them with other settings.
+    pub(crate) async fn restart_all_with(&mut self, tune: fn(&mut MetaConfig)) {
+        self.tune = tune;
+        for node in &mut self.nodes {
+            node.shut_down().await;
+        }
+        for node in &mut self.nodes {
+            node.run(self.shards, tune).await;
+        }
+    }
+
     /// Restarts a node with a different configured shard count.
     pub(crate) async fn restart_as(&mut self, id: NodeId, shards: u32) {
         let tune = self.tune;
@@ -369,9 +380,4 @@ pub(crate) fn refusal<T: std::fmt::Debug>(result: Result<Response<T>, Status>) -
 pub(crate) const fn steady(config: &mut MetaConfig) {
     config.timing.election_min = Duration::from_secs(8);
     config.timing.election_max = Duration::from_secs(10);
-}
-
-/// Starts a cluster at state version 6, like one that was updated from an older build.
-pub(crate) const fn as_updated(config: &mut MetaConfig) {
-    config.bootstraps_newest_version = false;
 }

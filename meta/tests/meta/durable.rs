@@ -192,8 +192,9 @@ async fn resolve(cluster: &Cluster, writer: &Writer, key: &str, lease_ms: u32) -
     cluster.call_leader(async |node: &Node| node.control().resolve(request.clone()).await).await.unwrap()
 }
 
-async fn locate(cluster: &Cluster, writer: &Writer, key: &'static str) -> v1::Located {
-    let request = v1::LocateRequest { shard: 1, namespace: writer.namespace.0, keys: vec![key.into()], seen: None };
+async fn locate(cluster: &Cluster, writer: &Writer, key: &str) -> v1::Located {
+    let keys = vec![key.to_owned().into()];
+    let request = v1::LocateRequest { shard: 1, namespace: writer.namespace.0, keys, seen: None };
     cluster
         .call_leader(async |node: &Node| node.durability().locate(request.clone()).await)
         .await
@@ -203,7 +204,7 @@ async fn locate(cluster: &Cluster, writer: &Writer, key: &'static str) -> v1::Lo
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn invalid_options_and_admin_calls_leave_a_cache_cluster_at_its_state_version() {
+async fn invalid_options_and_admin_calls_leave_a_cache_cluster_without_a_catalog() {
     let (cluster, writer) = start(v1::Class::Cache).await;
     for (copies, hold_ms, field) in [(0, 0, "options"), (4, 0, "copies"), (257, 0, "copies"), (0, u64::MAX, "hold_ms")]
     {
@@ -332,4 +333,39 @@ async fn a_node_is_decommissioned_only_after_its_grants_have_ended_and_repair_ha
     assert_eq!(evacuate().await.needed, 0);
     set(v1::Standing::Decommissioned).await.unwrap();
     assert!(locate(&cluster, &writer, "a").await.journaled.iter().any(|copy| copy.node == 102 && copy.available));
+}
+
+/// An upgrade to state version 12 starts to enforce the budget in the same way.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_that_starts_far_over_its_metadata_budget_refuses_puts_but_keeps_every_durable_value() {
+    let (mut cluster, writer) = start(v1::Class::Durable).await;
+    let node = Journaled::join(&cluster, 101).await;
+    let keys: Vec<String> = (0..24).map(|number| format!("{number:500}")).collect();
+    for key in &keys {
+        node.put(&cluster, &writer, key).await;
+    }
+    let loaded = keys[0].as_str();
+    until("a copy in memory", async || resolve(&cluster, &writer, loaded, 100).await.items[0].copies.pop()).await;
+
+    cluster.restart_all_with(|config| config.metadata_budget = Some(4_000)).await;
+    let is_evicted = async || locate(&cluster, &writer, loaded).await.resident.is_empty().then_some(());
+    until("the eviction of the copy in memory", is_evicted).await;
+    let status = meta_status(&cluster).await;
+    assert!(status.metadata[0].record_bytes > 4 * status.metadata[0].record_bytes_max, "{:?}", status.metadata);
+    until("the refusal of a put", async || match try_grant(&cluster, &writer, 4096, 0, 0).await.unwrap_err() {
+        Refusal::NoSpace(it) if it.terminal && it.resource.starts_with("the metadata budget") => Some(()),
+        _ => None,
+    })
+    .await;
+    for key in &keys {
+        assert!(resolve(&cluster, &writer, key, 100).await.items[0].found);
+        assert!(locate(&cluster, &writer, key).await.journaled.iter().any(|copy| copy.node == 101 && copy.available));
+    }
+    assert_eq!(node.report(&cluster, |_| {}).await.unwrap().orders, [], "the journal must forget nothing");
+
+    let items = vec![v1::DeleteItem { key: keys[1].clone().into(), expected: None }];
+    let delete =
+        v1::DeleteRequest { shard: 1, request: Some(cluster.request(1).await), namespace: writer.namespace.0, items };
+    cluster.call_leader(async |node: &Node| node.control().delete(delete.clone()).await).await.unwrap();
+    assert_eq!(meta_status(&cluster).await.durable[0].values, 23, "a delete still makes room");
 }

@@ -1,14 +1,12 @@
 //! Eviction: use tracking, victim order, and the refusals that writers get when memory is short.
 
 use crate::{
-    cluster::{Cluster, Node, as_updated, steady, until},
+    cluster::{Cluster, Node, steady, until},
     fakes::{DataNode, Writer, entry},
 };
 use bytes::Bytes;
 use quarry_meta::Watermarks;
 use quarry_proto::{refusal::Refusal, v1};
-use quarry_wire::ids::NodeId;
-use std::fs;
 
 /// Eight slots fill the 1 MiB extent of a fake data node.
 const SLOT: u32 = 128 << 10;
@@ -52,21 +50,11 @@ async fn request_slot(cluster: &Cluster, writer: &Writer, slot_size: u32) -> Res
 
 #[tokio::test(flavor = "multi_thread")]
 async fn eviction_is_lru_by_lease_and_ignores_probes_and_stale_reads() {
-    let before_version_9 = Cluster::with(1, |config| {
-        steady(config);
-        as_updated(config);
-    })
-    .await;
-    assert_lru_by_lease(&before_version_9).await;
-    let with_fixed_watermarks = Cluster::with(1, |config| {
+    let cluster = &Cluster::with(1, |config| {
         steady(config);
         config.eviction = Watermarks { low: 125, high: 189 };
     })
     .await;
-    assert_lru_by_lease(&with_fixed_watermarks).await;
-}
-
-async fn assert_lru_by_lease(cluster: &Cluster) {
     let node = DataNode::join(cluster, 11).await;
     let writer = Writer::new(&cluster.create_namespace("kv", 1).await);
     let mut slabs = Vec::new();
@@ -97,7 +85,6 @@ async fn assert_lru_by_lease(cluster: &Cluster) {
 async fn a_failed_allocation_evicts_to_free_a_contiguous_range() {
     let cluster = Cluster::with(1, |config| {
         steady(config);
-        as_updated(config);
         config.eviction = Watermarks { low: 1, high: 2 };
     })
     .await;
@@ -218,34 +205,4 @@ async fn leases_are_short_only_while_a_writer_waits_for_leased_memory() {
     })
     .await;
     until("a long lease", async || (lease(&cluster, &writer, &keys).await > 1_000).then_some(())).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn an_updated_cluster_enters_version_12_by_a_command_that_needs_every_meta_node() {
-    let mut cluster = Cluster::with(2, as_updated).await;
-    let finish = async |node: &Node| node.admin().finish_upgrade(v1::FinishUpgradeRequest {}).await;
-    let has_version = async |cluster: &Cluster, folder: u8, is_unfinished: bool| {
-        for node in &cluster.nodes {
-            let status = node.admin().status(v1::StatusRequest {}).await.ok()?.into_inner();
-            let found = (fs::read(node.dir.path().join("node")).unwrap()[8], status.upgrade_unfinished);
-            if found != (folder, is_unfinished) {
-                return None;
-            }
-        }
-        Some(())
-    };
-    cluster.node(NodeId(3)).kill();
-    until("the refusal", async || {
-        let leader = cluster.leader(0).await;
-        let refusal = finish(cluster.running().find(|node| node.id == leader)?).await.unwrap_err();
-        refusal.message().contains("version 12 on every meta node: start or remove node-3").then_some(())
-    })
-    .await;
-    cluster.restart(NodeId(3)).await;
-    until("version 6", async || has_version(&cluster, 1, true).await).await;
-    for _ in 0..2 {
-        assert_eq!(cluster.call_leader(finish).await.unwrap().state_version, 12);
-    }
-    until("version 12", async || has_version(&cluster, 7, false).await).await;
-    cluster.assert_equal_hashes(2).await;
 }

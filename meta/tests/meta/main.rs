@@ -21,5 +21,6 @@ mod pins;
 mod recovery;
 mod runs;
 mod stale_requests;
+mod upgrade;
 mod values;
 mod wall_clock;

@@ -1,7 +1,7 @@
 //! The leader's side of moves, against a fake holder that attests or refuses without copying.
 
 use crate::{
-    cluster::{Cluster, Node, UUID, as_updated, identity, steady, until},
+    cluster::{Cluster, Node, UUID, identity, steady, until},
     fakes::{DataNode, Writer, attestation, entry, proven_copies, serve},
 };
 use parking_lot::Mutex;
@@ -176,8 +176,6 @@ async fn compaction_moves_only_correctly_attested_values() {
 #[tokio::test(flavor = "multi_thread")]
 async fn recently_leased_values_are_moved_before_eviction() {
     let cluster = Cluster::with(1, |config| {
-        // From state version 9 on, the newer slabs would go first.
-        as_updated(config);
         config.eviction = Watermarks { low: 500, high: 520 };
         // Lease times are not replicated, so the leader must not change.
         config.balance_every = None;
@@ -194,11 +192,12 @@ async fn recently_leased_values_are_moved_before_eviction() {
     for key in others.chunks(1) {
         put(&cluster, &writer, &node, (SLOT, 1), key).await;
     }
-    let before = location(&cluster, &writer, "key-3", 1_000).await.unwrap();
-    // The other slabs are used later, and one more starts the eviction.
-    let request = writer.resolve(&Vec::from_iter(others.iter().map(String::as_str)), 1_000);
+    let before = location(&cluster, &writer, "key-3", 5_000).await.unwrap();
+    // The other slabs are leased later, so none is cold. An open grant, which is no victim, starts the eviction.
+    let request = writer.resolve(&Vec::from_iter(others.iter().map(String::as_str)), 5_000);
     cluster.call_leader(async |node: &Node| node.control().resolve(request.clone()).await).await.unwrap();
-    put(&cluster, &writer, &node, (2 * SLOT, 1), &["last".to_owned()]).await;
+    let last = v1::GrantRequest { slot_size: 2 * SLOT, slots: 1, ..writer.grant_request(&cluster, 1).await };
+    writer.granted(&cluster, &last).await.unwrap();
     until("the slab is gone", async || location(&cluster, &writer, "key-0", 0).await.is_none().then_some(())).await;
     let after = location(&cluster, &writer, "key-3", 0).await.expect("the recently leased value survives");
     assert_eq!(after.0, before.0);

@@ -1,12 +1,14 @@
 //! The leader's side of objects, against fake journals and a fake origin.
 
 use crate::{
-    cluster::{Cluster, Node, as_updated, refusal, unique_number, until},
+    cluster::{Cluster, Node, refusal, unique_number, until},
     durable::{Journaled, writable},
     fakes::{DataNode, Writer, entry, wall_ms},
     origin::{self, Store},
+    upgrade,
 };
 use parking_lot::Mutex;
+use quarry_meta_state::directory::{DirectoryCommand, Policy};
 use quarry_proto::{
     convert,
     refusal::Refusal,
@@ -16,12 +18,11 @@ use quarry_proto::{
     },
 };
 use quarry_wire::{
-    grant::Grant,
-    ids::NodeId,
+    grant::{Class, Grant},
     object::{Checksum, Layout, ObjectKey, PAGE_PAYLOAD_BYTES},
     version::{HybridClock, Version},
 };
-use std::{fs, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 const PAGE_SLOT: u32 = 4 << 20;
 
@@ -172,10 +173,9 @@ fn assert_malformed(refusal: &Refusal, field: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_an_accepted_namespace_of_objects_raises_the_state_version() {
-    let cluster = Cluster::blank_of(1, 1, as_updated).await;
+async fn only_an_accepted_namespace_of_objects_makes_a_shard_keep_objects() {
+    let cluster = Cluster::blank_of(1, 1, |_| {}).await;
     cluster.bootstrap().await;
-    let folder_version = || fs::read(cluster.nodes[0].dir.path().join("node")).unwrap()[8];
     let namespace = cluster.create_namespace("values", 1).await.id;
     assert!(matches!(create(&cluster, "values", 0).await, Err(Refusal::NamespaceExists(_))));
     assert_malformed(&create(&cluster, "no name", 0).await.unwrap_err(), "name");
@@ -187,60 +187,10 @@ async fn only_an_accepted_namespace_of_objects_raises_the_state_version() {
     let keys = v1::ObjectKeys { shard: 1, namespace, keys: vec!["a".into()], ..Default::default() };
     assert_malformed(&refusal(objects.persist_objects(keys).await), "namespace");
     assert_eq!(objects.objects_status(v1::ObjectsStatusRequest {}).await.unwrap().into_inner().shards, []);
-    assert_eq!(folder_version(), 1);
 
     create(&cluster, "saved", 0).await.unwrap();
-    assert_eq!(folder_version(), 3);
     let status = async || objects.clone().objects_status(v1::ObjectsStatusRequest {}).await.unwrap().into_inner();
-    until("the shard's upgrade", async || status().await.shards.pop()).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn only_the_first_namespace_of_objects_needs_every_meta_node() {
-    let mut cluster = Cluster::with(1, as_updated).await;
-    cluster.node(NodeId(3)).kill();
-    until("the refusal", async || {
-        let request = create_request(&cluster, "first", 0).await;
-        let leader = cluster.leader(0).await;
-        let reply = cluster.running().find(|node| node.id == leader)?.objects().create_object_namespace(request).await;
-        reply.unwrap_err().message().contains("version 8 on every meta node: start or remove node-3").then_some(())
-    })
-    .await;
-    cluster.restart(NodeId(3)).await;
-    create(&cluster, "first", 0).await.unwrap();
-    let is_upgraded = |node: &Node| fs::read(node.dir.path().join("node")).unwrap()[8] == 3;
-    until("all folders", async || cluster.nodes.iter().all(is_upgraded).then_some(())).await;
-    cluster.node(NodeId(3)).kill();
-    create(&cluster, "second", 0).await.unwrap();
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn only_the_first_durable_namespace_of_an_updated_cluster_needs_every_meta_node() {
-    let mut cluster = Cluster::with(1, as_updated).await;
-    let request = async |cluster: &Cluster, name: &str| v1::CreateNamespaceRequest {
-        request: Some(cluster.request(0).await),
-        name: name.to_owned(),
-        class: v1::Class::Durable.into(),
-        copies: 1,
-        ..Default::default()
-    };
-    let create = async |cluster: &Cluster, name| {
-        let request = request(cluster, name).await;
-        cluster.call_leader(async |node: &Node| node.control().create_namespace(request.clone()).await).await.unwrap();
-    };
-    cluster.node(NodeId(3)).kill();
-    until("the refusal", async || {
-        let (request, leader) = (request(&cluster, "first").await, cluster.leader(0).await);
-        let reply = cluster.running().find(|node| node.id == leader)?.control().create_namespace(request).await;
-        reply.unwrap_err().message().contains("version 7 on every meta node: start or remove node-3").then_some(())
-    })
-    .await;
-    cluster.restart(NodeId(3)).await;
-    create(&cluster, "first").await;
-    let is_upgraded = |node: &Node| fs::read(node.dir.path().join("node")).unwrap()[8] == 2;
-    until("all folders", async || cluster.nodes.iter().all(is_upgraded).then_some(())).await;
-    cluster.node(NodeId(3)).kill();
-    create(&cluster, "second").await;
+    until("the shard's objects", async || status().await.shards.pop()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -431,33 +381,26 @@ async fn an_uploaded_object_loses_its_pages_to_the_quota_or_with_one_lost_page()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_an_origin_that_reports_an_evicted_object_absent_frees_its_key_and_only_from_version_9() {
-    for is_updated in [false, true] {
-        let cluster = Cluster::blank_of(1, 1, if is_updated { as_updated } else { |_| {} }).await;
-        let fixture = Fixture::on(cluster, u64::from(PAGE_SLOT)).await;
-        for key in ["evicted", "cached"] {
-            fixture.put(key, 1, UploadMode::Auto).await;
-            fixture.wait_uploaded(key).await;
-        }
-        let is_taken = async |key| {
-            let opened = fixture.open(&fixture.open_request(key, UploadMode::Auto).await).await.unwrap();
-            assert!(matches!(opened, Opened::Exists(_) | Opened::TtlMs(_)), "{opened:?}");
-            matches!(opened, Opened::Exists(_))
-        };
-        assert!(is_taken("evicted").await);
-        fixture.store.lock().objects.clear();
-        for failure in [Kind::NoContainer, Kind::Unavailable] {
-            fixture.store.lock().failure = Some(failure);
-            assert!(is_taken("evicted").await, "{failure:?}");
-        }
-        fixture.store.lock().failure = None;
-        assert!(is_taken("cached").await);
-        if is_updated {
-            assert!(is_taken("evicted").await);
-        } else {
-            until("the key to be free", async || (!is_taken("evicted").await).then_some(())).await;
-        }
+async fn only_an_origin_that_reports_an_evicted_object_absent_frees_its_key() {
+    let fixture = Fixture::start(1, u64::from(PAGE_SLOT)).await;
+    for key in ["evicted", "cached"] {
+        fixture.put(key, 1, UploadMode::Auto).await;
+        fixture.wait_uploaded(key).await;
     }
+    let is_taken = async |key| {
+        let opened = fixture.open(&fixture.open_request(key, UploadMode::Auto).await).await.unwrap();
+        assert!(matches!(opened, Opened::Exists(_) | Opened::TtlMs(_)), "{opened:?}");
+        matches!(opened, Opened::Exists(_))
+    };
+    assert!(is_taken("evicted").await);
+    fixture.store.lock().objects.clear();
+    for failure in [Kind::NoContainer, Kind::Unavailable] {
+        fixture.store.lock().failure = Some(failure);
+        assert!(is_taken("evicted").await, "{failure:?}");
+    }
+    fixture.store.lock().failure = None;
+    assert!(is_taken("cached").await);
+    until("the key to be free", async || (!is_taken("evicted").await).then_some(())).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -490,14 +433,15 @@ async fn a_new_leader_reports_a_refused_delete_until_the_origin_allows_it() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_namespace_from_before_the_upgrade_keeps_uploading_to_an_unconditional_store_with_a_warning() {
-    let cluster = Cluster::blank_of(1, 1, as_updated).await;
-    cluster.bootstrap().await;
-    let mut request = create_request(&cluster, "saved", 0).await;
-    request.policy.as_mut().unwrap().origin = "s3://saved".to_owned();
-    let create = async |node: &Node| node.objects().create_object_namespace(request.clone()).await;
-    let writer = Writer::new(&cluster.call_leader(create).await.unwrap().namespace.unwrap());
-    let finish = async |node: &Node| node.admin().finish_upgrade(v1::FinishUpgradeRequest {}).await;
-    cluster.call_leader(finish).await.unwrap();
+    let policy = v1::ObjectPolicy { origin: "s3://saved".into(), upload_parts: 4, ..Default::default() };
+    let create = DirectoryCommand::CreateObjectNamespace {
+        request: upgrade::REQUEST,
+        name: "saved".to_owned(),
+        policy: Policy::new(Class::Durable, 1),
+        objects: policy.try_into().unwrap(),
+    };
+    let cluster = upgrade::start_from(1, vec![create], Vec::new()).await;
+    let writer = Writer::new(&cluster.describe().await.changes.unwrap().namespaces[0]);
     let store = Arc::default();
     let node = Journaled::join_with(&cluster, 101, 1 << 30, origin::service(&store)).await;
     let fixture = Fixture { cluster, node, writer, store };
@@ -511,30 +455,8 @@ async fn a_namespace_from_before_the_upgrade_keeps_uploading_to_an_unconditional
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_key_that_older_builds_cannot_decode_waits_for_the_upgrade_and_is_listed_only_on_request() {
-    let cluster = Cluster::blank_of(1, 1, as_updated).await;
-    cluster.bootstrap().await;
-    let mut request = create_request(&cluster, "saved", 0).await;
-    request.policy.as_mut().unwrap().origin = "s3://saved".to_owned();
-    let create = async |node: &Node| node.objects().create_object_namespace(request.clone()).await;
-    let writer = Writer::new(&cluster.call_leader(create).await.unwrap().namespace.unwrap());
-    let store = Arc::default();
-    let node = Journaled::join_with(&cluster, 101, 1 << 30, origin::service(&store)).await;
-    let fixture = Fixture { cluster, node, writer, store };
-    for key in ["b./c", "d/"] {
-        let open = fixture.open_request(key, UploadMode::Never).await;
-        assert_malformed(&fixture.open(&open).await.unwrap_err(), "key");
-        let abort = async |node: &Node| node.objects().abort_object(open.session.clone().unwrap()).await;
-        assert_malformed(&fixture.cluster.call_leader(abort).await.unwrap_err(), "key");
-        let (keys, request) = (Some(fixture.keys(key).await), Some(fixture.cluster.request(1).await));
-        let request = v1::DeleteObjectsRequest { keys, request, found: None, only: None };
-        let delete = async |node: &Node| node.objects().delete_objects(request.clone()).await;
-        assert_malformed(&fixture.cluster.call_leader(delete).await.unwrap_err(), "key");
-        assert_eq!(fixture.stat(key).await, None);
-    }
-
-    let finish = async |node: &Node| node.admin().finish_upgrade(v1::FinishUpgradeRequest {}).await;
-    fixture.cluster.call_leader(finish).await.unwrap();
+async fn a_folder_key_is_listed_only_on_request() {
+    let fixture = Fixture::with_origin("s3://saved", Store::default()).await;
     for key in ["a", "b./c", "d/", "e"] {
         fixture.put(key, 0, UploadMode::Never).await;
     }

@@ -20,7 +20,7 @@ use crate::{
     replica::hosted::PROPOSAL_TIMEOUT,
 };
 use quarry_meta_state::{
-    Feature, Shard,
+    Shard,
     shard::{
         ShardCommand,
         tier::{Backlog, SpillJob, SpillTargets, SpilledFrame, TierCommand},
@@ -62,9 +62,7 @@ impl TierJobs {
         let mut leading: Option<Spills> = None;
         loop {
             let statuses = self.context.liveness.cache_disks.all();
-            let has_work = |state: &Shard| {
-                state.supports(Feature::DiskTier) && (!statuses.is_empty() || state.nodes_with_disks().next().is_some())
-            };
+            let has_work = |state: &Shard| !statuses.is_empty() || state.nodes_with_disks().next().is_some();
             let term = match self.context.leader_term() {
                 Some(term) if shard.hosted.read(has_work) => Some(term),
                 _ => None,

@@ -119,10 +119,10 @@ pub(crate) async fn bootstrap(
     }
     // Only the directory's leader can continue. Any other node redirects the caller.
     wait_for_leader(&groups.directory, deadline).await?;
+    // The proposer applies this after the entry that raises a new directory to the baseline state version.
+    groups.directory.propose(DirectoryCommand::Tick, deadline).await?;
     // A repeated bootstrap of an updated cluster must not end its rollback.
-    if config.bootstraps_newest_version
-        && groups.directory.read_linearized(deadline, |directory, _| directory.cluster().is_none()).await?
-    {
+    if groups.directory.read(|directory| directory.cluster().is_none()) {
         upgrader.finish(deadline).await?;
     }
     match groups.directory.propose(DirectoryCommand::InitCluster(plan.cluster), deadline).await?.outcome {
@@ -221,7 +221,7 @@ fn roster_of(founders: &[v1::StatusReply]) -> Result<Roster, Refusal> {
     let entry = |status: &v1::StatusReply| {
         let folder = marks::unmarked(status).ok_or_else(|| {
             let node = NodeId(status.node);
-            refusals::not_ready(format!("{node} has begun a bootstrap, or runs an older build"), refusals::RETRY)
+            refusals::not_ready(format!("{node} has begun a bootstrap"), refusals::RETRY)
         })?;
         Ok((RaftNodeId(status.node), folder))
     };

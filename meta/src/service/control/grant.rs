@@ -10,9 +10,7 @@ use crate::{
     config::MetaConfig,
     datanodes::liveness::NodeLiveness,
     groups::Groups,
-    lending,
-    members::upgrade::Upgrader,
-    metrics,
+    lending, metrics,
     objects::evict_for_quota,
     replica::{
         grants::{self, GrantError, GrantPlanRequest, sign},
@@ -25,13 +23,14 @@ use crate::{
     shard::{
         HostedShard,
         allowance::{NodeBounds, PageRequest},
+        catalog,
         homes::SharedPool,
         reclaim::ReclaimState,
     },
     space::journals::{Admission, Candidates, Journals},
 };
 use quarry_meta_state::{
-    Directory, Feature, Shard,
+    Directory, Shard,
     directory::{Policy, Standing},
     shard::{
         Advance, GrantRequest, ShardOutcome, Shortage,
@@ -114,7 +113,6 @@ pub(crate) struct Allocator {
     groups: Arc<Groups>,
     liveness: Arc<NodeLiveness>,
     journals: Arc<Journals>,
-    upgrader: Arc<Upgrader>,
 }
 
 impl Allocator {
@@ -123,9 +121,8 @@ impl Allocator {
         groups: Arc<Groups>,
         liveness: Arc<NodeLiveness>,
         journals: Arc<Journals>,
-        upgrader: Arc<Upgrader>,
     ) -> Self {
-        Self { config, groups, liveness, journals, upgrader }
+        Self { config, groups, liveness, journals }
     }
 
     pub(crate) async fn grant(
@@ -309,14 +306,14 @@ impl Allocator {
     }
 
     /// Whether eviction frees memory within milliseconds, as long as some slabs are cold.
-    fn evicts_cold_slabs(&self, replica: &Hosted<Shard>) -> bool {
-        self.config.eviction.low > 0 && replica.read(|state| state.supports(Feature::ColdEviction))
+    fn evicts_cold_slabs(&self) -> bool {
+        self.config.eviction.low > 0
     }
 
     /// How much memory a `cache` writer may take beyond its present need. Returns `None` for no limit: if the writer
     /// does not state its need, or the shard does not evict cold slabs.
     fn advance(&self, shard: &HostedShard, request: &v1::GrantRequest) -> Result<Option<Advance>, Refusal> {
-        if request.needed_slots == 0 || !self.evicts_cold_slabs(&shard.hosted) {
+        if request.needed_slots == 0 || !self.evicts_cold_slabs() {
             return Ok(None);
         }
         let pace = shard.eviction.pace(shard.hosted.log_now()?);
@@ -340,7 +337,7 @@ impl Allocator {
                 None => Err(refusals::not_ready(format!("the directory replica lacks {namespace}"), refusals::RETRY)),
             })?;
         }
-        self.upgrader.ensure_durable(&shard.hosted, deadline).await?;
+        catalog::ensure_durable(&shard.hosted, deadline).await?;
         let for_pages = matches!(contents, Contents::Pages { .. });
         let mut candidates = self.journals.candidates(&shard.hosted, policy, slot_size, for_pages, deadline).await?;
         if let Contents::Pages { unuploaded_percent: Some(percent), .. } = contents {
@@ -465,7 +462,7 @@ impl Allocator {
                     }
                     if let GrantError::Memory(no_space @ v1::NoSpace { terminal: false, .. }) = &mut refusal
                         && terms.is_none()
-                        && self.evicts_cold_slabs(&shard.hosted)
+                        && self.evicts_cold_slabs()
                     {
                         let until = *eviction_deadline.get_or_insert_with(|| wait_end(EVICTION_TIMEOUT, deadline));
                         if wait_for_eviction(shard, shortage, &bounds, until).await {

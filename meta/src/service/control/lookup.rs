@@ -26,7 +26,7 @@ use crate::{
     calls::refusals::{self, unexpected_outcome},
     config::SHARDS_MAX,
     groups::Groups,
-    replica::{grants::REPLANS_MAX, hosted::Hosted},
+    replica::grants::REPLANS_MAX,
     service::{
         messages::millis_u32,
         validate::{check_namespace, keys_of_shard, pin_duration},
@@ -40,7 +40,7 @@ use crate::{
 use bytes::Bytes;
 use futures::future::{join_all, try_join_all};
 use quarry_meta_state::{
-    Feature, Shard,
+    Shard,
     shard::{KeepPins, PinRuns, PinnedRuns, Resolved, ShardCommand, ShardOutcome, SlotRef, SlotRun, metadata::Part},
 };
 use quarry_proto::{confirmation::Confirmation, convert, refusal::Refusal, v1};
@@ -418,7 +418,6 @@ pub(crate) async fn keep_pins(
 ) -> Result<v1::KeepPinsReply, Refusal> {
     let shard = groups.shard(ShardId(request.shard))?;
     shard.hosted.leads()?;
-    check_version(&shard.hosted)?;
     let command = KeepPins {
         owner: convert::writer_id(&request.owner)?,
         duration: pin_duration("pin_ms", request.pin_ms)?,
@@ -450,13 +449,8 @@ fn group_tag(bytes: &[u8]) -> Result<Option<GroupTag>, Refusal> {
     bytes.try_into().map(Some).map_err(|_| Refusal::malformed("group_tag", "0 or 6 bytes", bytes.len()))
 }
 
-fn check_version(replica: &Hosted<Shard>) -> Result<(), Refusal> {
-    if replica.read(|state| state.supports(Feature::Lookup)) { Ok(()) } else { Err(Refusal::upgrade_unfinished()) }
-}
-
-/// Checks that the shard supports lookups, and that `namespace` is of the class `cache`.
+/// Checks that `namespace` is of the class `cache`.
 fn check_cache(groups: &Groups, shard: &HostedShard, namespace: NamespaceId) -> Result<(), Refusal> {
-    check_version(&shard.hosted)?;
     match shard.hosted.read(|state| state.namespace(namespace).map(|_| state.is_durable(namespace))) {
         Some(false) => Ok(()),
         Some(true) => Err(Refusal::malformed("namespace", "one of class cache", "a durable one")),

@@ -1,5 +1,4 @@
-//! `CreateNamespace` and `CreateObjectNamespace`. The first durable namespace, and the first one of objects, each raise
-//! the cluster's state version.
+//! `CreateNamespace` and `CreateObjectNamespace`.
 
 use crate::{
     calls::{
@@ -7,7 +6,6 @@ use crate::{
         refusals::{not_bootstrapped, unexpected_outcome},
     },
     groups::Groups,
-    members::upgrade::Upgrader,
     replica::{grants::request_refused, proposer::AppliedCommand},
     service::{
         messages::namespace,
@@ -15,7 +13,7 @@ use crate::{
     },
 };
 use quarry_meta_state::{
-    Directory, Feature, RequestRefusal, StateVersion,
+    Directory, RequestRefusal,
     directory::{DirectoryCommand, DirectoryOutcome, NamespaceCommand, Policy, namespaces::NamespaceRefusal},
 };
 use quarry_proto::{
@@ -31,23 +29,17 @@ use tokio::time::Instant;
 
 pub(crate) async fn create(
     groups: &Groups,
-    upgrader: &Upgrader,
     request: v1::CreateNamespaceRequest,
     deadline: Instant,
 ) -> Result<v1::CreateNamespaceReply, Refusal> {
     let request_id = request_id(request.request, 0)?;
     let policy = policy(groups, &request)?;
-    if policy.class == Class::Durable {
-        groups.directory.leads()?;
-        upgrader.check_members(StateVersion::V7, deadline).await?;
-    }
     let command = DirectoryCommand::CreateNamespace { request: request_id, name: request.name.clone(), policy };
     reply(groups, request.name, groups.directory.propose(command, deadline).await?)
 }
 
 pub(crate) async fn create_objects(
     groups: &Groups,
-    upgrader: &Upgrader,
     request: v1::CreateObjectNamespaceRequest,
     deadline: Instant,
 ) -> Result<v1::CreateNamespaceReply, Refusal> {
@@ -62,24 +54,11 @@ pub(crate) async fn create_objects(
     }
     groups.directory.leads()?;
     let command = if overwrite {
-        if !groups.directory.read_linearized(deadline, |directory, _| directory.supports(Feature::Overwrites)).await? {
-            return Err(Refusal::upgrade_unfinished());
-        }
         let create = NamespaceCommand::CreateOverwriting { request: request_id, name: name.clone(), policy, objects };
         DirectoryCommand::Namespace(create)
     } else {
         DirectoryCommand::CreateObjectNamespace { request: request_id, name: name.clone(), policy, objects }
     };
-    if !groups.directory.read(Directory::is_objects_enabled) {
-        // Even a refused command would end the rollback to an older build, so a copy of the state tries it first.
-        let at = groups.directory.propose(DirectoryCommand::Tick, deadline).await.map_err(refusals::not_proposed)?.at;
-        let mut copy = groups.directory.frozen();
-        let outcome = copy.apply(at.max(copy.log_time()), command.clone());
-        if !matches!(outcome, DirectoryOutcome::Namespace(Ok(_))) {
-            return reply(groups, name, AppliedCommand { at, outcome });
-        }
-        upgrader.enter(StateVersion::V8, deadline).await?;
-    }
     reply(groups, name, groups.directory.propose(command, deadline).await?)
 }
 

@@ -5,10 +5,7 @@ use crate::{
     calls::refusals::{self, unexpected_outcome},
     groups::Groups,
 };
-use quarry_meta_state::{
-    Feature,
-    shard::{SealRefusal, ShardCommand, ShardOutcome, Version9Command},
-};
+use quarry_meta_state::shard::{SealRefusal, ShardCommand, ShardOutcome, Version9Command};
 use quarry_proto::{convert, refusal::Refusal, v1};
 use quarry_wire::{ids::SlotIndex, limits::SLOTS_PER_SLAB_MAX, units::SlotCount};
 use tokio::time::Instant;
@@ -29,8 +26,7 @@ pub(super) async fn seal(
         return Err(refusals::too_large("abandoned", SLOTS_PER_SLAB_MAX as usize, request.abandoned.len()));
     }
     let fill = SlotCount(request.fill);
-    // Before state version 9, abandoned slots wait for the grant's expiry.
-    let command = if request.abandoned.is_empty() || !shard.supports(Feature::AbandonedSlots) {
+    let command = if request.abandoned.is_empty() {
         ShardCommand::Seal { grant, fill }
     } else {
         let abandoned = request.abandoned.into_iter().map(SlotIndex).collect();

@@ -15,7 +15,6 @@ use crate::{
     config::{MetaConfig, ReadsConfig},
     datanodes::liveness::NodeLiveness,
     groups::Groups,
-    members::upgrade::Upgrader,
     shard::suspend::SuspendWatch,
 };
 use quarry_meta_state::shard::durable::Terms;
@@ -36,7 +35,6 @@ pub(crate) struct ControlService {
     groups: Arc<Groups>,
     liveness: Arc<NodeLiveness>,
     allocator: Arc<Allocator>,
-    upgrader: Arc<Upgrader>,
     suspend: SuspendWatch,
 }
 
@@ -48,11 +46,10 @@ impl ControlService {
         groups: Arc<Groups>,
         liveness: Arc<NodeLiveness>,
         allocator: Arc<Allocator>,
-        upgrader: Arc<Upgrader>,
     ) -> Self {
         let leader_lease = if reads.leader_lease { Some(config.timing.leader_lease()) } else { None };
         let suspend = SuspendWatch::new(leader_lease);
-        Self { gate, config, groups, liveness, allocator, upgrader, suspend }
+        Self { gate, config, groups, liveness, allocator, suspend }
     }
 }
 
@@ -75,7 +72,7 @@ impl Control for ControlService {
         request: Request<v1::CreateNamespaceRequest>,
     ) -> Result<Response<v1::CreateNamespaceReply>, Status> {
         let deadline = self.gate.deadline(&request);
-        self.gate.call(namespaces::create(&self.groups, &self.upgrader, request.into_inner(), deadline)).await
+        self.gate.call(namespaces::create(&self.groups, request.into_inner(), deadline)).await
     }
 
     async fn grant(&self, request: Request<v1::GrantRequest>) -> Result<Response<v1::GrantReply>, Status> {

@@ -8,7 +8,7 @@ use crate::{
     calls::refusals, datanodes::liveness::NodeLiveness, groups::Groups, service::control::probe::at_one_index,
     shard::disk_moves::Obstacle,
 };
-use quarry_meta_state::{Directory, Feature, Shard, shard::tier::DiskUsage};
+use quarry_meta_state::{Directory, Shard, shard::tier::DiskUsage};
 use quarry_proto::{refusal::Refusal, v1};
 use quarry_trust::Caller;
 use quarry_wire::{
@@ -43,7 +43,7 @@ pub(super) async fn progress(
     let incarnation = region.filter(|it| it.up).map(|it| it.incarnation.into());
     let silent = liveness.unusable_nodes(&groups.directory, &[]);
     let mut disk_move = None;
-    if request.move_disk && state.supports(Feature::DiskMoves) {
+    if request.move_disk {
         let obstacle = shard.tier.moves.request(node);
         disk_move = Some(describe_move(state.disk_usage(node), obstacle));
     }

@@ -73,7 +73,7 @@ pub(crate) async fn decide(
             other => return Err(unexpected_outcome(&other)),
         }
     } else {
-        // The shard has no orphans, and the command would raise its state version.
+        // The shard has no orphans, and the command would make it keep a catalog.
         vec![if decision == OrphanDecision::Adopt { Err(OrphanRefusal::Unknown) } else { Ok(()) }; count]
     };
     tracing::info!(shard = shard.id.0, ?decision, versions = outcomes.iter().flatten().count(), "orphans decided");

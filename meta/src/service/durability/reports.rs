@@ -8,8 +8,8 @@ use super::positions;
 use crate::{
     calls::refusals::{self, unexpected_outcome},
     groups::Groups,
-    members::upgrade::Upgrader,
     replica::hosted::Hosted,
+    shard::catalog,
 };
 use quarry_meta_state::{
     Shard,
@@ -34,7 +34,6 @@ use tokio::time::Instant;
 
 pub(crate) async fn report_pages(
     groups: &Groups,
-    upgrader: &Upgrader,
     mut request: v1::ReportPagesRequest,
     caller: &Caller,
     deadline: Instant,
@@ -46,7 +45,7 @@ pub(crate) async fn report_pages(
     shard.hosted.leads()?;
     let testimony = request.position.take().map(|position| positions::testimony(node, position)).transpose()?;
     let report = parse(request)?;
-    upgrader.ensure_durable(&shard.hosted, deadline).await?;
+    catalog::ensure_durable(&shard.hosted, deadline).await?;
     // This comes first, because a rolled-back shard may never reach the feed position that the node has seen.
     if let Some(testimony) = &testimony {
         positions::judge(shard, testimony, &report.offered, deadline).await?;

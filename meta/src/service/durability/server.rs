@@ -10,7 +10,6 @@ use crate::{
     copies::repair,
     datanodes::liveness::NodeLiveness,
     groups::Groups,
-    members::upgrade::Upgrader,
     service::{
         control::{
             grant::{Allocator, Contents},
@@ -50,7 +49,6 @@ pub(crate) struct DurabilityService {
     groups: Arc<Groups>,
     liveness: Arc<NodeLiveness>,
     allocator: Arc<Allocator>,
-    upgrader: Arc<Upgrader>,
 }
 
 impl DurabilityService {
@@ -60,9 +58,8 @@ impl DurabilityService {
         groups: Arc<Groups>,
         liveness: Arc<NodeLiveness>,
         allocator: Arc<Allocator>,
-        upgrader: Arc<Upgrader>,
     ) -> Self {
-        Self { gate, repair, groups, liveness, allocator, upgrader }
+        Self { gate, repair, groups, liveness, allocator }
     }
 
     async fn locate_keys(&self, request: v1::LocateRequest, deadline: Instant) -> Result<v1::LocateReply, Refusal> {
@@ -151,9 +148,7 @@ impl Durability for DurabilityService {
     ) -> Result<Response<v1::ReportPagesReply>, Status> {
         let deadline = self.gate.deadline(&request);
         let caller = Caller::of(request.extensions());
-        self.gate
-            .call(reports::report_pages(&self.groups, &self.upgrader, request.into_inner(), &caller, deadline))
-            .await
+        self.gate.call(reports::report_pages(&self.groups, request.into_inner(), &caller, deadline)).await
     }
 
     async fn evacuate(&self, request: Request<v1::EvacuateRequest>) -> Result<Response<v1::EvacuateReply>, Status> {

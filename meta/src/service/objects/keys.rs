@@ -3,19 +3,9 @@
 //! A key is *portable* if every kind of origin can hold it. A *folder* key ends with a slash and names an empty object.
 //! Folder keys and other unportable keys need state version 10, and older clients must not meet them in a listing.
 
-use crate::replica::hosted::Hosted;
-use quarry_meta_state::{Feature, Shard, shard::objects::ObjectTerms};
-use quarry_proto::{cause::Cause, refusal::Refusal, v1};
+use quarry_meta_state::shard::objects::ObjectTerms;
+use quarry_proto::{refusal::Refusal, v1};
 use quarry_wire::object::{ObjectKey, ObjectPolicy, UploadMode};
-
-/// Refuses a key for a command that the replicas of older builds could not decode. Clients rely on the field `key`,
-/// with which those builds refuse it too.
-pub(super) fn check_version(replica: &Hosted<Shard>, key: &ObjectKey) -> Result<(), Refusal> {
-    if key.is_portable() || replica.read(|state| state.supports(Feature::AnyObjectKey)) {
-        return Ok(());
-    }
-    Err(Cause::Key.refusal("one that every origin can hold, before raft-admin finish-upgrade", key))
-}
 
 /// Checks the key of a put against its origin. A folder has no place there, so it is never uploaded and has no hold.
 pub(super) fn admit(

@@ -4,7 +4,7 @@
 //! shards of those objects to upload them (`PersistNamed`) and to *keep* them, which suspends their TTLs (`KeepNamed`).
 //! Those shards ask back whether that is still needed (`CheckKeeper`). `CountPuts` counts the open puts under a prefix.
 
-use super::{ObjectsService, records::require_feature, refused, sessions::propose_for_session};
+use super::{ObjectsService, refused, sessions::propose_for_session};
 use crate::{
     calls::refusals,
     objects::{KeepTerms, Urge, check_keeper, keep_named, persist_named},
@@ -12,7 +12,7 @@ use crate::{
     shard::HostedShard,
 };
 use quarry_meta_state::{
-    Feature, Shard,
+    Shard,
     shard::objects::{Keeper, NameList, ObjectCommand, ObjectId, ObjectRefusal},
 };
 use quarry_proto::{convert::required, objects, refusal::Refusal, v1};
@@ -31,9 +31,7 @@ impl ObjectsService {
         deadline: Instant,
     ) -> Result<v1::NameObjectsReply, Refusal> {
         let (shard, object) = self.session(required("session", session)?, &caller, "NameObjects")?;
-        require_feature(&shard.hosted, Feature::Markers, "put a marker")?;
         let names = objects::named(objects)?;
-        names.iter().try_for_each(|(key, _)| super::keys::check_version(&shard.hosted, key))?;
         let found: u64 = names.iter().map(named_bytes).sum();
         if found > NAMED_BYTES_PER_CALL_MAX {
             let what = "named objects".to_owned();
@@ -58,9 +56,6 @@ impl ObjectsService {
         names: &[Named],
         deadline: Instant,
     ) -> Result<v1::NameObjectsReply, Refusal> {
-        if !shard.supports(Feature::Keeps) {
-            return Ok(v1::NameObjectsReply::default());
-        }
         let keeper = shard.hosted.read(|state| state.keeper_of(&marker));
         // The files of a save share their options, so a TTL of the marker explains a missing part.
         let missing_counts =

@@ -4,13 +4,7 @@
 //! attempt with the same length and checksum, whose bytes the writer may compare with its own. The *part table* of a
 //! completed object tells readers the first page and the length of each part.
 
-use super::{
-    ObjectsService,
-    keys::{self, is_listed},
-    records::supports,
-    refused,
-    sessions::publish_reply,
-};
+use super::{ObjectsService, keys::is_listed, refused, sessions::propose_for_session, sessions::publish_reply};
 use crate::{
     calls::{refusals, refusals::unexpected_outcome},
     replica::proposer::AppliedCommand,
@@ -18,7 +12,7 @@ use crate::{
     shard::HostedShard,
 };
 use quarry_meta_state::{
-    Feature, Shard,
+    Shard,
     shard::objects::{
         Comparison, Completion, Condition, MultipartStep, NamedPart, ObjectCommand, ObjectId, ObjectOutcome,
         ObjectRefusal, ObjectResult, OpenUpload, RecordedPart,
@@ -82,10 +76,9 @@ impl ObjectsService {
         // A request without a part gives its attempt up.
         let (number, step) = match part {
             None => (0, MultipartStep::DropPart(first_page)),
-            Some((number, part, digests)) if supports(&shard.hosted, Feature::PartAttempts, deadline).await? => {
+            Some((number, part, digests)) => {
                 (number, MultipartStep::RecordLaterPart(number, part, digests, comparison))
             }
-            Some((number, part, _)) => (number, MultipartStep::RecordPart(number, part)),
         };
         let done = propose(shard, &id, step, deadline).await?;
 
@@ -126,13 +119,7 @@ impl ObjectsService {
         let (shard, id) = self.parse_upload(required("session", request.session)?, deadline).await?;
 
         super::overwrite::yield_to_upload(&shard.hosted, &id, deadline).await;
-        // An older shard has reported no attempt, so a completion that names one there matches no part.
-        let step = if supports(&shard.hosted, Feature::PartAttempts, deadline).await? {
-            MultipartStep::CompleteWith(completion, terms)
-        } else {
-            MultipartStep::Complete(completion)
-        };
-        let done = propose(shard, &id, step, deadline).await?;
+        let done = propose(shard, &id, MultipartStep::CompleteWith(completion, terms), deadline).await?;
 
         let wrong_part = match done.outcome {
             Err(ObjectRefusal::WrongPart(number)) => number,
@@ -232,26 +219,17 @@ impl ObjectsService {
         let namespace = NamespaceId(session.namespace);
         let (shard, _) = self.enter(session.shard, namespace, None, deadline).await?;
         let key = self.key(shard.id, namespace, &session.key)?;
-        keys::check_version(&shard.hosted, &key)?;
         Ok((shard, ObjectId { namespace, key, version }))
     }
 }
 
-/// Proposes a step. A shard before state version 9 has no multipart uploads, and the command would raise its version,
-/// so this returns `Ended` without a proposal.
 async fn propose(
     shard: &HostedShard,
     id: &ObjectId,
     step: MultipartStep,
     deadline: Instant,
 ) -> Result<AppliedCommand<ObjectResult>, Refusal> {
-    if !shard.supports(Feature::Multipart) {
-        let read = |state: &Shard, _| if state.supports(Feature::Multipart) { None } else { Some(state.log_time()) };
-        if let Some(at) = shard.hosted.read_linearized(deadline, read).await? {
-            return Ok(AppliedCommand { at, outcome: Err(ObjectRefusal::Ended) });
-        }
-    }
-    shard.propose_object(ObjectCommand::Multipart { object: id.clone(), step }, deadline).await
+    propose_for_session(shard, id.namespace, ObjectCommand::Multipart { object: id.clone(), step }, deadline).await
 }
 
 fn named_parts(request: &v1::CompleteMultipartRequest) -> Result<Vec<NamedPart>, Refusal> {
@@ -277,12 +255,11 @@ fn first_wrong_part(named: &[NamedPart], recorded: &[v1::PartInfo]) -> Option<u3
     named.iter().find(is_wrong).map(|part| part.number)
 }
 
-/// `None` unless the upload is open. Only a shard that can check attempts names them: until then, gateways make ETags
-/// that older ones understand.
+/// `None` unless the upload is open.
 fn recorded_parts(state: &Shard, id: &ObjectId) -> Option<Vec<v1::PartInfo>> {
     let info = |(number, part)| {
         let extras = state.part_extras(id, number);
-        let attempt = if state.supports(Feature::PartAttempts) { extras.attempt(&part) } else { 0 };
+        let attempt = extras.attempt(&part);
         v1::PartInfo { digests: objects::named_digests(&extras.digests), ..part_info(number, part, attempt) }
     };
     Some(state.recorded_parts(id)?.map(info).collect())

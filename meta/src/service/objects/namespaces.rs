@@ -50,7 +50,7 @@ impl ObjectsService {
                 .map_err(|error| Refusal::malformed("origin", "conditional writes, or upload mode never", error.why))?;
         }
 
-        let reply = namespaces::create_objects(&self.groups, &self.upgrader, request, deadline).await?;
+        let reply = namespaces::create_objects(&self.groups, request, deadline).await?;
 
         // The namespace exists now, so a failure here must not fail the call.
         if let Some(namespace) = &reply.namespace

@@ -8,7 +8,7 @@ use super::{
     keys,
     markers::announced,
     overwrite,
-    records::{info, require_feature},
+    records::info,
     refused,
 };
 use crate::{
@@ -18,7 +18,7 @@ use crate::{
     shard::HostedShard,
 };
 use quarry_meta_state::{
-    Feature, Shard,
+    Shard,
     shard::objects::{Condition, ExtraTerms, ObjectCommand, ObjectId, ObjectRefusal, ObjectTerms},
 };
 use quarry_proto::{
@@ -57,14 +57,10 @@ impl ObjectsService {
         check_version(object.version.clock, self.config.wall.agreed_ms(), None)?;
         let (_, policy) = self.enter(shard.id.0, object.namespace, request.seen, deadline).await?;
 
-        // A plain put uses the older command, so that it also works before an upgrade is finished.
         let mut extra = extra_terms(&request)?;
         let overwrites = self.groups.directory.read(|directory| directory.overwrites(object.namespace));
         extra.overwrite = overwrite::requested(&request, overwrites)?;
         let is_plain = extra == ExtraTerms::default();
-        if !is_plain {
-            require_feature(&shard.hosted, Feature::ObjectExtras, "put an object with these options")?;
-        }
         let needs_check = request.needs_check;
         let mut terms = keys::admit(&object.key, object_terms(request, &policy)?, extra.multipart, &policy)?;
 
@@ -200,7 +196,7 @@ fn object_terms(request: v1::OpenObjectRequest, policy: &ObjectPolicy) -> Result
     Ok(ObjectTerms { upload, hold, copies: copies(request.copies)?, content_type })
 }
 
-/// Validates the options of a put that need state version 9.
+/// Validates the options that a plain put lacks.
 fn extra_terms(request: &v1::OpenObjectRequest) -> Result<ExtraTerms, Refusal> {
     let metadata = objects::metadata(&request.metadata)?;
     Ok(ExtraTerms { multipart: request.multipart, metadata, named: announced(request)?, overwrite: None })

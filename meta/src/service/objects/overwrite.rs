@@ -6,7 +6,7 @@
 
 use crate::replica::hosted::Hosted;
 use quarry_meta_state::{
-    Feature, Shard,
+    Shard,
     shard::objects::{Condition, ObjectId, ObjectRecord, Overwrite},
 };
 use quarry_proto::{
@@ -94,18 +94,16 @@ const fn pause_left(now: LogTime) -> Duration {
     Duration::from_millis(PAUSE_MS.saturating_sub(now.0 % PAUSE_PERIOD_MS))
 }
 
-/// During a pause, delays the publish of `object` until the object that it replaces is uploaded. An overwrite cancels
-/// the upload, so the origin would otherwise get no version of a key that is overwritten all the time. From state version 10
-/// the shard lets that upload finish, so only markers need the pause.
+/// During a pause, delays the publish of `object` until the marker that it replaces is uploaded. An overwrite cancels a
+/// marker's upload, so the origin would otherwise get no version of one that is overwritten all the time. The shard lets
+/// the uploads of other objects finish.
 pub(super) async fn yield_to_upload(replica: &Hosted<Shard>, object: &ObjectId, deadline: Instant) {
     let may_finish = |record: &ObjectRecord| {
         let is_small = record.manifest.as_ref().is_some_and(|it| it.length <= SINGLE_REQUEST_BYTES_MAX);
         is_small && record.wants_upload() && record.failures == 0
     };
     let may_publish = |state: &Shard| {
-        let needs_pause = |record: &ObjectRecord| {
-            may_finish(record) && (record.is_marker() || !state.supports(Feature::ReplacedUploads))
-        };
+        let needs_pause = |record: &ObjectRecord| may_finish(record) && record.is_marker();
         state.session_overwrite(object).is_none()
             || !state.object(object.namespace, &object.key).is_some_and(|record| needs_pause(record))
     };

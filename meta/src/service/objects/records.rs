@@ -1,15 +1,9 @@
 //! Answers `StatObjects`, `PersistObjects`, `DeleteObjects` and `ListObjects` on a shard's leader. A *record* is an
 //! object manifest or a tombstone. The reads share read-index rounds with `Resolve`.
 
-use super::{
-    ObjectsService,
-    keys::{self, is_listed},
-    mark::miss_mark,
-    overwrite, refused,
-};
+use super::{ObjectsService, keys::is_listed, mark::miss_mark, overwrite, refused};
 use crate::{
     calls::refusals::{self, unexpected_outcome},
-    replica::hosted::Hosted,
     service::{
         messages,
         validate::{list_bounds, request_id},
@@ -18,13 +12,12 @@ use crate::{
 };
 use futures::future::try_join_all;
 use quarry_meta_state::{
-    Feature, Shard,
+    Shard,
     shard::objects::{
         ObjectCommand, ObjectCount, ObjectId, ObjectOutcome, ObjectRecord, ObjectRefusal, foreign_version,
     },
 };
 use quarry_proto::{
-    cause::Cause,
     convert::required,
     objects::named_digests,
     refusal::Refusal,
@@ -131,8 +124,7 @@ impl ObjectsService {
         let mut keys = required("keys", request.keys)?;
         keys.keys.extend(request.only.as_ref().map(|only| only.key.clone()));
         let Keys { shard, namespace, keys, .. } = self.keys(keys, deadline).await?;
-        keys.iter().try_for_each(|key| keys::check_version(&shard.hosted, key))?;
-        let found = request.found.map(|found| admit_found(&shard.hosted, found, &caller)).transpose()?;
+        let found = request.found.map(|found| admit_found(found, &caller)).transpose()?;
 
         let id = |key: &ObjectKey, version| ObjectId { namespace, key: key.clone(), version };
         // `found` is the version of an object that only the origin has. `only` limits the delete to one version.
@@ -144,7 +136,6 @@ impl ObjectsService {
             }
             (None, Some(only), [key]) => {
                 let version = Version::try_from(required("version", only.version)?)?;
-                require_feature(&shard.hosted, Feature::ConditionalDeletes, "delete an object on a condition")?;
                 ObjectCommand::DeleteIf { request: request_id, object: id(key, version), is_found: false }
             }
             _ => return Err(Refusal::malformed("keys", "one key with `found` or `only`", keys.len())),
@@ -232,25 +223,8 @@ fn listed_bytes(entry: &v1::ObjectInfo, record: &ObjectRecord) -> usize {
     LISTED_OVERHEAD + texts + metadata + digests
 }
 
-/// Refuses the call unless the shard's state version has `feature`. `purpose` names the action in the refusal.
-pub(super) fn require_feature(replica: &Hosted<Shard>, feature: Feature, purpose: &str) -> Result<(), Refusal> {
-    if replica.read(|state| state.supports(feature)) {
-        return Ok(());
-    }
-    let version = feature.since().number();
-    let expected = format_args!("{version} to {purpose} (raft-admin finish-upgrade)");
-    Err(Cause::StateVersion.refusal(expected, "an older one"))
-}
-
-/// Whether the shard supports `feature`. A new leader may not have applied the entry that adds it, so "no" needs a read.
-pub(super) async fn supports(replica: &Hosted<Shard>, feature: Feature, deadline: Instant) -> Result<bool, Refusal> {
-    Ok(replica.read(|state| state.supports(feature))
-        || replica.read_linearized(deadline, |state, _| state.supports(feature)).await?)
-}
-
 /// Checks that `caller` may delete an object that only the origin has, and returns the version for its tombstone.
-fn admit_found(replica: &Hosted<Shard>, found: v1::OriginObject, caller: &Caller) -> Result<Version, Refusal> {
-    require_feature(replica, Feature::OriginDeletes, "delete an object that only the origin has")?;
+fn admit_found(found: v1::OriginObject, caller: &Caller) -> Result<Version, Refusal> {
     let version = found.version.map(Version::try_from).transpose()?.unwrap_or_else(|| foreign_version(&found.etag));
     // Another program's object gets a version with clock 0. The check uses that clock, so that a writer cannot evade it
     // by stating such a version itself.

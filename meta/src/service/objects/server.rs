@@ -8,10 +8,9 @@ use crate::{
     calls::{gate::Gate, refusals},
     config::{MetaConfig, ObjectsConfig},
     groups::Groups,
-    members::upgrade::Upgrader,
     objects::{Keeps, Origins, stalled_keys},
     service::{control::grant::Allocator, validate::check_namespace},
-    shard::HostedShard,
+    shard::{HostedShard, catalog},
     space::{
         journals::{Journals, Reservations},
         purger::stalled_deletes,
@@ -35,7 +34,6 @@ pub(crate) struct ObjectsService {
     pub(crate) settings: ObjectsConfig,
     pub(crate) groups: Arc<Groups>,
     pub(crate) allocator: Arc<Allocator>,
-    pub(crate) upgrader: Arc<Upgrader>,
     pub(crate) origins: Arc<Origins>,
     pub(crate) journals: Arc<Journals>,
     pub(crate) keeps: Keeps,
@@ -72,7 +70,7 @@ impl ObjectsService {
             let policy = directory.object_policy(namespace).cloned();
             policy.ok_or_else(|| Refusal::malformed("namespace", "a namespace of objects", "one that holds values"))
         })?;
-        self.upgrader.ensure_objects(shard, namespace, deadline).await?;
+        catalog::ensure_objects(&self.groups.directory, shard, namespace, deadline).await?;
         Ok((shard, policy))
     }
 

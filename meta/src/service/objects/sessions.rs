@@ -3,11 +3,7 @@
 //! The open has started a *session*, in which the writer stores the object's pages. The session ends with the publish,
 //! which makes the object visible, with an abort, or when the writer stops renewing it.
 
-use super::{
-    ObjectsService, keys, overwrite,
-    records::{info, supports},
-    refused,
-};
+use super::{ObjectsService, keys, overwrite, records::info, refused};
 use crate::{
     calls::refusals::unexpected_outcome,
     replica::proposer::AppliedCommand,
@@ -18,7 +14,7 @@ use crate::{
     shard::{HostedShard, objects::ObjectWork},
 };
 use quarry_meta_state::{
-    Feature, Shard,
+    Shard,
     shard::objects::{ObjectCommand, ObjectId, ObjectOutcome, ObjectRefusal, ObjectResult},
 };
 use quarry_proto::{
@@ -101,12 +97,11 @@ impl ObjectsService {
 
         overwrite::yield_to_upload(&shard.hosted, &object, deadline).await;
 
-        // A shard of an older state version cannot store digests, and publishes the object without them.
         let namespace = object.namespace;
-        let command = if !digests.is_empty() && supports(&shard.hosted, Feature::Digests, deadline).await? {
-            ObjectCommand::PublishWith { object, length, checksum, digests }
-        } else {
+        let command = if digests.is_empty() {
             ObjectCommand::Publish { object, length, checksum }
+        } else {
+            ObjectCommand::PublishWith { object, length, checksum, digests }
         };
         let done = propose_for_session(shard, namespace, command, deadline).await?;
         publish_reply(&shard.objects, done)
@@ -121,7 +116,6 @@ impl ObjectsService {
     ) -> Result<(&HostedShard, ObjectId), Refusal> {
         let (shard, object) = self.own_session(session, caller, method)?;
         shard.hosted.leads()?;
-        keys::check_version(&shard.hosted, &object.key)?;
         shard.check_history(object.namespace)?;
         self.groups.directory.read(|directory| check_not_deleted(directory, object.namespace))?;
         Ok((shard, object))
@@ -167,7 +161,7 @@ pub(super) fn publish_reply(
     Ok(v1::PublishObjectReply { outcome: Some(outcome), applied_ms: done.at.0 })
 }
 
-/// Proposes a command for an existing session. A shard without objects has none, and must keep its state version.
+/// Proposes a command for an existing session. A shard without objects has none, and the command would make it keep a catalog.
 pub(super) async fn propose_for_session(
     shard: &HostedShard,
     namespace: NamespaceId,

@@ -6,14 +6,14 @@ use crate::{
     objects::{Access, OriginError, origin_rules},
     shard::HostedShard,
 };
-use quarry_meta_state::{Feature, shard::objects::ObjectRecord};
+use quarry_meta_state::shard::objects::ObjectRecord;
 use quarry_proto::refusal::Refusal;
 use quarry_wire::object::UploadState;
 use tokio::time::Instant;
 
 impl ObjectsService {
-    /// If `record` is uploaded and the origin lacks it, uploads it again, or frees its key if it has no pages. Does
-    /// nothing before state version 9. Returns the failure of the HEAD, which changes nothing.
+    /// If `record` is uploaded and the origin lacks it, uploads it again, or frees its key if it has no pages.
+    /// Returns the failure of the HEAD, which changes nothing.
     ///
     /// `record` may be stale, because the command names its revision.
     pub(super) async fn recheck(
@@ -24,8 +24,7 @@ impl ObjectsService {
     ) -> Result<Option<OriginError>, Refusal> {
         let id = &record.id;
         let rules = self.groups.directory.read(|it| origin_rules(&self.settings, it.object_policy(id.namespace)?));
-        let applies = record.state() == Some(UploadState::Uploaded) && shard.supports(Feature::VanishedObjects);
-        if !applies {
+        if record.state() != Some(UploadState::Uploaded) {
             return Ok(None);
         }
         let Some(rules) = rules else { return Ok(None) };

@@ -5,7 +5,7 @@
 use super::heartbeat::incarnations;
 use crate::groups::Groups;
 use quarry_meta_state::{
-    Directory, Feature,
+    Directory,
     directory::{DirectoryCommand, Standing},
 };
 use quarry_proto::{refusal::Refusal, v1};
@@ -51,9 +51,6 @@ pub(super) async fn announce(
 }
 
 fn plan(directory: &Directory, node: NodeId, named: &[(RegionId, Incarnation)]) -> Plan {
-    if !directory.supports(Feature::StopDrains) {
-        return Plan::Skip("the cluster's upgrade is not finished (raft-admin finish-upgrade)");
-    }
     let current = named.iter().find(|(region, incarnation)| directory.is_up_in(*region, *incarnation));
     let Some(&(region, incarnation)) = current else {
         return Plan::Skip("the cluster no longer uses this node's memory");

@@ -74,7 +74,7 @@ impl Directory {
         created
     }
 
-    /// Whether the directory has applied a command that builds of state version 7 cannot read.
+    /// Whether a namespace of objects was ever requested.
     #[must_use]
     pub const fn is_objects_enabled(&self) -> bool {
         self.object_policies.is_some()

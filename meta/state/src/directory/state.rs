@@ -187,7 +187,7 @@ impl Directory {
         }
     }
 
-    /// Whether the directory has entered `version`. To ask for a behaviour, use [`Self::supports`].
+    /// Whether the directory has entered `version`.
     #[must_use]
     pub const fn has_entered(&self, version: StateVersion) -> bool {
         match version {
@@ -202,8 +202,7 @@ impl Directory {
     }
 
     /// Whether the cluster's state version has `feature`.
-    #[must_use]
-    pub const fn supports(&self, feature: Feature) -> bool {
+    pub(crate) const fn supports(&self, feature: Feature) -> bool {
         self.has_entered(feature.since())
     }
 

@@ -291,7 +291,7 @@ impl Shard {
         self.has_version_12 = true;
     }
 
-    /// Whether the shard has entered `version`. To ask for a behaviour, use [`Self::supports`].
+    /// Whether the shard has entered `version`.
     #[must_use]
     pub const fn has_entered(&self, version: StateVersion) -> bool {
         match version {
@@ -306,8 +306,7 @@ impl Shard {
     }
 
     /// Whether the shard's state version has `feature`.
-    #[must_use]
-    pub const fn supports(&self, feature: Feature) -> bool {
+    pub(crate) const fn supports(&self, feature: Feature) -> bool {
         self.has_entered(feature.since())
     }
 

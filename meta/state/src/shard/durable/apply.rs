@@ -38,7 +38,7 @@ impl Shard {
         ShardOutcome::Durable(outcome)
     }
 
-    /// Whether the shard has applied a [`DurableCommand`], which builds of state version 6 cannot read.
+    /// Whether the shard has applied a [`DurableCommand`]. Until then it has no catalog, and expects no inventories.
     #[must_use]
     pub const fn is_durable_enabled(&self) -> bool {
         self.durable.enabled
