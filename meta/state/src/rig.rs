@@ -92,8 +92,8 @@ impl Rig {
     /// An empty cluster. `meter` returns the cost of this thread so far.
     pub fn new(shape: Shape, meter: fn() -> u64) -> Self {
         let mut rig = Self {
-            shard: Shard::new(ShardId(1), Settings::new(GENERATION, 1)),
-            directory: Directory::new(),
+            shard: Shard::newest(ShardId(1), Settings::new(GENERATION, 1)),
+            directory: Directory::newest(),
             shape,
             meter,
             longest: 0,
@@ -114,7 +114,6 @@ impl Rig {
         rig.direct([DirectoryCommand::InitCluster(cluster)]);
         let (request, policy) = (RequestId { at: rig.now(), random: 0 }, Policy::new(Class::Cache, shape.copies));
         rig.direct([DirectoryCommand::CreateNamespace { request, name: "blocks".into(), policy }]);
-        rig.apply([ShardCommand::EnableVersion10]);
         (1..=shape.nodes).for_each(|node| rig.join(NodeId(node)));
         rig
     }

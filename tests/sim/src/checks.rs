@@ -6,7 +6,7 @@ use crate::{
 };
 use quarry_meta::sim::{Observer, Step};
 use quarry_meta_state::{
-    Directory, Shard, Violation,
+    Directory, Shard, StateVersion, Violation,
     directory::{DirectoryCommand, DirectoryOutcome},
     shard::{CommitOutcome, CommitRefusal, ShardCommand, ShardOutcome},
 };
@@ -170,6 +170,9 @@ impl Checks {
         }
         let checked = step.after.check().and_then(|()| step.after.check_step(step.before));
         self.entry(step, hash, checked, step.after.log_time());
+        if step.outcomes.iter().any(|it| matches!(it, ShardOutcome::Grant(_))) {
+            self.require_newest(step.group, step.after.has_entered(StateVersion::NEWEST));
+        }
         for (command, outcome) in step.entry.commands.iter().zip(step.outcomes) {
             match (command, outcome) {
                 (ShardCommand::Publish(publish), ShardOutcome::Publish(outcomes)) => {
@@ -180,6 +183,13 @@ impl Checks {
                 (_, ShardOutcome::Grant(Ok(grant))) => self.granted(grant),
                 _ => {}
             }
+        }
+    }
+
+    /// A scenario must test what a new cluster runs.
+    fn require_newest(&self, group: GroupId, is_newest: bool) {
+        if !is_newest {
+            self.violation(format!("group {group} serves below state version {}", StateVersion::NEWEST.number()));
         }
     }
 
@@ -239,6 +249,9 @@ impl Observer for Checks {
     fn directory(&self, step: Step<'_, Directory, DirectoryCommand, DirectoryOutcome>) {
         let checked = step.after.check().and_then(|()| step.after.check_step(step.before));
         self.entry(&step, step.after.hash(), checked, step.after.log_time());
+        if step.outcomes.iter().any(|it| matches!(it, DirectoryOutcome::Namespace(_))) {
+            self.require_newest(step.group, step.after.has_entered(StateVersion::NEWEST));
+        }
     }
 
     fn shard(&self, step: Step<'_, Shard, ShardCommand, ShardOutcome>) {

@@ -9,8 +9,8 @@ use quarry_meta::sim::Done;
 use quarry_meta_state::{
     RequestId,
     shard::{
-        Attested, CommitEntry, CommitOutcome, CommitRefusal, Covers, DeleteKey, DeleteRefusal, GrantRequest, Mode,
-        Publish, ShardCommand, ShardOutcome, durable::Terms,
+        Attested, ColdVictim, CommitEntry, CommitOutcome, CommitRefusal, Covers, DeleteKey, DeleteRefusal,
+        GrantRequest, Mode, Publish, ShardCommand, ShardOutcome, Version9Command, durable::Terms,
     },
 };
 use quarry_models::history::{Operation, Reply, Request};
@@ -193,6 +193,13 @@ impl Client {
             })
             .await?;
         self.record_stamp(shard, done)
+    }
+
+    /// Evicts slabs as if they were leased up to the horizon, for scenarios whose reads bypass the record of leases.
+    pub(crate) async fn evict(&mut self, shard: ShardId, slabs: Vec<GrantId>) {
+        let leased_until = Some(LogTime(u64::MAX));
+        let victims = slabs.into_iter().map(|grant| ColdVictim { grant, leased_until }).collect();
+        self.propose(shard, ShardCommand::Version9(Version9Command::Evict { victims })).await;
     }
 
     fn record_stamp(&mut self, shard: ShardId, done: Result<Done<ShardOutcome>, Refusal>) -> Option<ShardOutcome> {

@@ -1,4 +1,4 @@
-//! The scenario `eviction`: the `cache` scenario at state version 9, with more keys and a caller that evicts slabs.
+//! The scenario `eviction`: the `cache` scenario with more keys and a caller that evicts slabs.
 //!
 //! Leaders run the production record of leases and the production steps of an eviction. Victims are drawn at random,
 //! leased or not. An eviction removes keys without a client's call, so the histories are not checked.
@@ -8,7 +8,7 @@ use crate::{
     meta::Meta,
     world::{SHARDS, World},
 };
-use quarry_meta_state::shard::{ShardCommand, ShardOutcome, Version9Command};
+use quarry_meta_state::shard::ShardOutcome;
 use quarry_raft::sim;
 use std::{rc::Rc, time::Duration};
 use tokio::time::{Instant, sleep};
@@ -16,12 +16,9 @@ use tokio::time::{Instant, sleep};
 /// Enough keys that some slabs go without a lease for a while.
 pub(crate) const KEYS: u64 = 48;
 
-/// Raises the shards to version 9, and then evicts until the stop flag is set.
+/// Evicts until the stop flag is set.
 pub(crate) async fn evict(world: Rc<World>, log: Rc<ClientLog>) {
     let mut client = Client::internal(&world);
-    for shard in World::shards() {
-        client.propose(shard, ShardCommand::Version9(Version9Command::Enable)).await;
-    }
     while !log.stop.get() && !world.checks.has_violation() {
         sleep(sim::between(Duration::from_millis(5), Duration::from_millis(300))).await;
         let key = key(sim::roll(KEYS));

@@ -262,12 +262,12 @@ pub(crate) async fn propose_to_directory(world: &World, command: DirectoryComman
 }
 
 /// Bootstraps a cluster with one namespace and two data nodes.
-pub(crate) async fn bootstrap(world: &World) -> Result<(), String> {
+pub(crate) async fn bootstrap(world: &Rc<World>) -> Result<(), String> {
     bootstrap_with(world, &DATA_NODES, Policy { least: 1, ..Policy::new(Class::Cache, 2) }).await
 }
 
-/// Bootstraps a cluster with these data nodes and one namespace.
-pub(crate) async fn bootstrap_with(world: &World, data_nodes: &[u64], policy: Policy) -> Result<(), String> {
+/// Bootstraps a cluster of the newest state version with these data nodes and one namespace.
+pub(crate) async fn bootstrap_with(world: &Rc<World>, data_nodes: &[u64], policy: Policy) -> Result<(), String> {
     if world.has_raft() {
         form_groups(world).await?;
     }
@@ -275,6 +275,11 @@ pub(crate) async fn bootstrap_with(world: &World, data_nodes: &[u64], policy: Po
     let uuid = ClusterUuid([3; 16]);
     let cluster = Cluster { uuid, generation: Generation(1), shards: SHARDS, root: root.public() };
     propose_to_directory(world, DirectoryCommand::InitCluster(cluster)).await?;
+    propose_to_directory(world, DirectoryCommand::ENTER_NEWEST).await?;
+    for shard in World::shards() {
+        let entered = Client::internal(world).propose(shard, ShardCommand::ENTER_NEWEST).await;
+        entered.ok_or("a shard does not enter the newest state version")?;
+    }
     for (number, &node) in (20..).zip(data_nodes) {
         let key = SecretKey::from_seed(&[number; 32]).public();
         let node = NodeId(node);

@@ -36,8 +36,8 @@ pub(crate) struct Unreplicated {
 
 impl Unreplicated {
     pub(crate) fn new(settings: Settings, checks: Arc<Checks>) -> Self {
-        let shards = (1..=settings.shards).map(ShardId).map(|id| (id, Shard::new(id, settings))).collect();
-        Self { directory: Directory::new(), shards, checks, entries: 0 }
+        let shards = (1..=settings.shards).map(ShardId).map(|id| (id, Shard::newest(id, settings))).collect();
+        Self { directory: Directory::newest(), shards, checks, entries: 0 }
     }
 
     /// Lends the free extents in turn, forwards the feed and advances log time. Shards sometimes lag behind the feed.

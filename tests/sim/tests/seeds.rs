@@ -146,7 +146,7 @@ fn the_same_seed_is_the_same_history_of_the_journals() {
 
 #[test]
 fn objects_are_created_once_and_stay_deleted_through_every_fault_of_every_origin() {
-    let origins = ["folder", "unmounted", "Azure", "S3", "S3 with versions"];
+    let origins = ["folder", "unmounted", "Azure", "S3"];
     let faults = ["server error", "denied", "slow", "cut short", "lost reply", "stale list", "late request"];
     let leaders = ["deposed uploader", "paused uploader", "waited for a lease", "request refused as late"];
     let results = ["uploaded", "failed", "conflict", "expired", "tombstone ended", "read of the origin", "cache hit"];

@@ -4,24 +4,27 @@ use quarry_meta_state::{
     RequestId, Shard,
     directory::{FeedChange, FeedEntry, FeedSlice, Namespace, Policy, RegionState, Removal},
     shard::{
-        Attested, CommitEntry, CommitOutcome, Covers, DeleteKey, DeleteRefusal, Deleted, GrantRefusal, GrantRequest,
-        Mode, PinRefusal, PinRequest, PinTerm, Pinned, Publish, PurgeCommand, Purged, RenewRefusal, Settings,
-        ShardCommand, ShardOutcome,
+        Ages, Attested, ColdVictim, CommitEntry, CommitOutcome, Covers, DeleteKey, DeleteRefusal, Deleted,
+        GrantRefusal, GrantRequest, Mode, Need, Pace, PinRefusal, PinRequest, PinTerm, Pinned, Publish, PurgeCommand,
+        Purged, RenewRefusal, Settings, ShardCommand, ShardOutcome, SlabUse, Version9Command, Victim,
     },
 };
 use quarry_wire::{
     frame::FrameKind,
     grant::{Class, Grant},
     ids::{
-        CertificateSerial, ExtentId, ExtentIndex, FeedNumber, Generation, Incarnation, LendNumber, NamespaceId, NodeId,
-        PinId, RegionId, RegionIndex, ShardId, SlotIndex, WriterId,
+        CertificateSerial, ExtentId, ExtentIndex, FeedNumber, Generation, GrantId, Incarnation, LendNumber,
+        NamespaceId, NodeId, Ordinal, PinId, RegionId, RegionIndex, ShardId, SlotIndex, WriterId,
     },
     key::Key,
     signed::Signature,
     units::{LogTime, SlotCount, SlotSize},
     version::{HybridClock, Version},
 };
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 pub(crate) const GEN: Generation = Generation(1);
 pub(crate) const SPACE: NamespaceId = NamespaceId(1);
@@ -34,6 +37,19 @@ pub(crate) const META: NodeId = NodeId(100);
 /// Random histories per test: 128, or half of `PROPTEST_CASES`.
 pub(crate) fn cases() -> u32 {
     proptest::test_runner::Config::default().cases / 2
+}
+
+/// The eviction of slabs that are leased up to the horizon.
+pub(crate) fn evict_leased(slabs: Vec<GrantId>) -> ShardCommand {
+    let victims = slabs.into_iter().map(|grant| ColdVictim { grant, leased_until: Some(LogTime(u64::MAX)) }).collect();
+    ShardCommand::Version9(Version9Command::Evict { victims })
+}
+
+/// The victims that a new leader of an idle shard chooses at `at`, if no slab is under a lease.
+pub(crate) fn plan_eviction(shard: &Shard, at: u64, need: Need<'_>, last_used: impl Fn(Ordinal) -> u64) -> Vec<Victim> {
+    let pace = Pace { now: LogTime(at), ..Pace::default() };
+    let uses = |slab| SlabUse { last_used: LogTime(last_used(slab)), leased_until: None };
+    shard.cold_victims(need, pace, &BTreeMap::new(), &BTreeSet::new(), &mut Ages::default(), uses)
 }
 
 pub(crate) struct Bench {
@@ -103,7 +119,10 @@ impl Bench {
         Self::with(nodes, Policy { least: 1, ..Policy::new(Class::Cache, copies) }, 1)
     }
     pub(crate) fn with(nodes: u64, policy: Policy, shards: u32) -> Self {
-        let shard = Shard::new(ShardId(1), Settings::new(GEN, shards));
+        Self::on(Shard::newest(ShardId(1), Settings::new(GEN, shards)), nodes, policy)
+    }
+    /// Gives the empty `shard` its namespace and its memory.
+    pub(crate) fn on(shard: Shard, nodes: u64, policy: Policy) -> Self {
         let namespace = Namespace { id: SPACE, name: "blocks".into(), policy };
         let mut bench = Self { shard, at: 1_000, feed: 0, request_count: 0, namespace: namespace.clone() };
         bench.apply_feed(vec![FeedChange::NewGeneration, FeedChange::Namespace(namespace)]);
@@ -269,6 +288,9 @@ impl Bench {
             ShardOutcome::Tick { horizon } => horizon,
             other => panic!("{other:?}"),
         }
+    }
+    pub(crate) fn victims(&self, need: Need<'_>, last_used: impl Fn(Ordinal) -> u64) -> Vec<Victim> {
+        plan_eviction(&self.shard, self.at, need, last_used)
     }
     pub(crate) fn wait(&mut self, ms: u64) {
         self.at += ms;

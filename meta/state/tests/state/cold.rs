@@ -1,12 +1,11 @@
-//! State version 9: the quarantine of cold victims, their selection, and seals that abandon slots.
+//! The quarantine of cold victims, their selection, and seals that abandon slots.
 
 use crate::bench::{Bench, GEN, META, SLOT, SPACE, attested, entry};
 use quarry_meta_state::{
-    Directory, Shard, StateVersion,
-    directory::DirectoryCommand,
+    Shard,
     shard::{
         Advance, Ages, ColdVictim, Committed, EvictRefusal, Evicted, GrantPhase, GrantRequest, Mode, Need, Pace,
-        Settings, ShardCommand, ShardOutcome, Shortage, SlabUse, Version9Command, Watermarks, durable::DurableCommand,
+        Settings, ShardCommand, ShardOutcome, Shortage, SlabUse, Version9Command, Watermarks,
     },
 };
 use quarry_wire::{
@@ -20,13 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The memory of one node, in slots.
 const SLOTS: u64 = 256;
 
-fn cold_bench() -> Bench {
-    let mut bench = Bench::new(1);
-    assert_eq!(bench.apply(ShardCommand::Version9(Version9Command::Enable)), ShardOutcome::Enabled);
-    bench
-}
-
-fn filled(bench: &mut Bench, name: &str, slots: u32) -> Grant {
+pub(crate) fn filled(bench: &mut Bench, name: &str, slots: u32) -> Grant {
     let grant = bench.grant(slots);
     let entries = (0..slots).map(|slot| entry(slot, &format!("{name}-{slot}"), 5, Mode::Create)).collect();
     assert!(bench.publish_with(&grant, entries, vec![attested(1)]).iter().all(Result::is_ok));
@@ -46,7 +39,7 @@ fn evict(bench: &mut Bench, grant: GrantId, leased_until: Option<u64>) -> Result
     }
 }
 
-fn assert_free_in(bench: &mut Bench, ms: u64) {
+pub(crate) fn assert_free_in(bench: &mut Bench, ms: u64) {
     let quarantined = |bench: &Bench| bench.shard.space().total.quarantined_bytes;
     bench.wait(ms - 1);
     assert!(quarantined(bench) > 0, "free before {ms} ms");
@@ -78,7 +71,7 @@ fn victims(
 
 #[test]
 fn a_slab_without_a_recent_lease_is_free_at_once() {
-    let mut bench = cold_bench();
+    let mut bench = Bench::new(1);
     let all = bench.free_bytes();
     let (unread, read) = (filled(&mut bench, "unread", 4), filled(&mut bench, "read", 4));
     bench.wait(10_000);
@@ -92,7 +85,7 @@ fn a_slab_without_a_recent_lease_is_free_at_once() {
 
 #[test]
 fn a_leased_slab_is_free_one_quarantine_after_its_own_lease() {
-    let mut bench = cold_bench();
+    let mut bench = Bench::new(1);
     let (leased, overstated) = (filled(&mut bench, "a", 4), filled(&mut bench, "b", 4));
     let horizon = bench.tick(Some(bench.at + 10_000)).0;
     let until = bench.at + 3_000;
@@ -105,7 +98,7 @@ fn a_leased_slab_is_free_one_quarantine_after_its_own_lease() {
 
 #[test]
 fn a_slab_is_quarantined_after_its_last_pin_even_in_a_restored_snapshot() {
-    let mut bench = cold_bench();
+    let mut bench = Bench::new(1);
     let (released, expired) = (filled(&mut bench, "released", 2), filled(&mut bench, "expired", 2));
     bench.wait(10_000);
     let pin = bench.pin(1, &["released-0"], 60_000);
@@ -123,18 +116,8 @@ fn a_slab_is_quarantined_after_its_last_pin_even_in_a_restored_snapshot() {
 }
 
 #[test]
-fn a_pin_that_ended_before_version_9_keeps_its_quarantine() {
-    let mut bench = Bench::new(1);
-    let grant = filled(&mut bench, "k", 2);
-    let pin = bench.pin(1, &["k-0"], 60_000);
-    bench.release(1, pin);
-    evict(&mut bench, grant.id, None).unwrap();
-    assert_free_in(&mut bench, millis(QUARANTINE));
-}
-
-#[test]
 fn a_seal_that_names_its_abandoned_slots_closes_the_grant() {
-    let mut bench = cold_bench();
+    let mut bench = Bench::new(1);
     let grant = bench.grant(6);
     for slot in [0, 2] {
         bench.commit(&grant, entry(slot, &format!("k{slot}"), 5, Mode::Create)).unwrap();
@@ -156,7 +139,7 @@ fn a_seal_that_names_its_abandoned_slots_closes_the_grant() {
 
 #[test]
 fn cold_slabs_go_before_older_leased_ones() {
-    let mut bench = cold_bench();
+    let mut bench = Bench::new(1);
     let slabs = full(&mut bench);
     bench.tick(Some(bench.at + 10_000));
     let leases = slabs[..8].iter().map(|slab| (*slab, bench.at + 5_000)).collect();
@@ -165,7 +148,7 @@ fn cold_slabs_go_before_older_leased_ones() {
 
 #[test]
 fn the_default_watermarks_follow_the_rate_and_others_stay() {
-    let mut bench = cold_bench();
+    let mut bench = Bench::new(1);
     let slabs = full(&mut bench);
     let watermarks = |bench: &Bench, configured, slots: u64| {
         bench.shard.watermarks_at(configured, Pace { bytes_per_second: slots * u64::from(SLOT), ..Pace::default() })
@@ -173,14 +156,13 @@ fn the_default_watermarks_follow_the_rate_and_others_stay() {
     assert_eq!(watermarks(&bench, Watermarks::default(), 0), Watermarks { low: 4, high: 6 });
     assert_eq!(watermarks(&bench, Watermarks::default(), SLOTS), Watermarks { low: 75, high: 112 });
     assert_eq!(watermarks(&bench, Watermarks::default(), 100 * SLOTS), Watermarks::default());
-    assert_eq!(watermarks(&Bench::new(1), Watermarks::default(), 0), Watermarks::default(), "before version 9");
     assert_eq!(victims(&bench, Watermarks::default(), 100 * SLOTS, &BTreeMap::new()), slabs[..25]);
     assert_eq!(victims(&bench, Watermarks { low: 500, high: 750 }, 0, &BTreeMap::new()), slabs[..96]);
 }
 
 #[test]
 fn a_busy_node_keeps_more_headroom_than_its_share_of_the_rate() {
-    let mut bench = cold_bench();
+    let mut bench = Bench::new(1);
     full(&mut bench);
     let (shortages, at_quota, incoming) = (&BTreeSet::new(), &BTreeSet::new(), &BTreeMap::new());
     let need = Need { watermarks: Watermarks::default(), shortages, wanted: None, at_quota, incoming };
@@ -197,7 +179,7 @@ fn a_busy_node_keeps_more_headroom_than_its_share_of_the_rate() {
 
 #[test]
 fn a_large_slot_gets_adjacent_victims_and_the_old_slabs_between_others_stay() {
-    let mut bench = cold_bench();
+    let mut bench = Bench::new(1);
     let slabs = full(&mut bench);
     let (shortages, at_quota, incoming) = (&BTreeSet::new(), &BTreeSet::new(), &BTreeMap::new());
     let wanted = Some(SlotSize(8 * SLOT));
@@ -226,7 +208,7 @@ fn a_large_slot_gets_adjacent_victims_and_the_old_slabs_between_others_stay() {
 
 #[test]
 fn a_waiting_writer_gets_cold_slabs_despite_many_fragments_and_a_range_in_a_long_quarantine() {
-    let mut bench = cold_bench();
+    let mut bench = Bench::new(1);
     let mut slabs = full(&mut bench);
     slabs.sort_by_key(|slab| bench.shard.grant(*slab).unwrap().grant.holders[0].base);
     let until = bench.tick(Some(bench.at + 10_000)).0;
@@ -249,7 +231,7 @@ fn a_waiting_writer_gets_cold_slabs_despite_many_fragments_and_a_range_in_a_long
 
 #[test]
 fn many_slot_sizes_take_little_memory_in_advance() {
-    let mut bench = cold_bench();
+    let mut bench = Bench::new(1);
     let advance = |bench: &Bench| bench.shard.advance_at(Pace::default(), SlotSize(SLOT));
     for slots in 1..=8 {
         assert_eq!(advance(&bench).slab_bytes == 4 << 20, slots <= 5, "after {} sizes", slots - 1);
@@ -263,7 +245,7 @@ fn many_slot_sizes_take_little_memory_in_advance() {
 #[test]
 fn slabs_grow_with_the_rate_of_the_cluster() {
     let mib = |shards, mib_per_second: u64| {
-        let shard = Shard::new(ShardId(1), Settings::new(GEN, shards));
+        let shard = Shard::newest(ShardId(1), Settings::new(GEN, shards));
         shard.advance_at(Pace { bytes_per_second: mib_per_second << 20, ..Pace::default() }, SlotSize(SLOT)).slab_bytes
             >> 20
     };
@@ -273,7 +255,7 @@ fn slabs_grow_with_the_rate_of_the_cluster() {
 
 #[test]
 fn leased_slabs_go_in_the_order_of_their_ends_and_before_values_that_await_their_first_read() {
-    let mut bench = cold_bench();
+    let mut bench = Bench::new(1);
     let slabs = full(&mut bench);
     bench.tick(Some(bench.at + 10_000));
     let (read, new) = slabs.split_at(slabs.len() - 16);
@@ -292,7 +274,7 @@ fn leased_slabs_go_in_the_order_of_their_ends_and_before_values_that_await_their
 
 #[test]
 fn memory_in_a_long_quarantine_is_no_headroom_until_it_is_half_of_all() {
-    let mut bench = cold_bench();
+    let mut bench = Bench::new(1);
     let slabs = full(&mut bench);
     bench.tick(Some(bench.at + 10_000));
     let delete = |bench: &mut Bench, slabs: std::ops::Range<u64>| {
@@ -304,32 +286,4 @@ fn memory_in_a_long_quarantine_is_no_headroom_until_it_is_half_of_all() {
     assert_eq!(victims(&bench, Watermarks::default(), 0, &BTreeMap::new()), slabs[32..33]);
     delete(&mut bench, 32..64);
     assert_eq!(victims(&bench, Watermarks::default(), 0, &BTreeMap::new()), []);
-}
-
-#[test]
-fn version_9_has_fixed_bytes_and_keeps_the_earlier_versions_apart() {
-    let version = |bytes: &[u8]| u16::from_le_bytes([bytes[4], bytes[5]]);
-    let mut bench = cold_bench();
-    for is_durable in [false, true] {
-        let bytes = bench.shard.encode();
-        let decoded = Shard::decode(&bytes).unwrap();
-        assert_eq!((version(&bytes), decoded.is_durable_enabled()), (9, is_durable));
-        assert_eq!(decoded, bench.shard);
-        bench.apply(ShardCommand::Durable(DurableCommand::Enable));
-    }
-    let mut directory = Directory::new();
-    directory.apply(LogTime(0), DirectoryCommand::EnableVersion9);
-    let decoded = Directory::decode(&directory.encode()).unwrap();
-    assert!(decoded.has_entered(StateVersion::V9) && !decoded.is_objects_enabled());
-    assert_eq!(version(&decoded.encode()), 9);
-
-    let grant = bench.grant(1).id;
-    let commands = [
-        Version9Command::Enable,
-        Version9Command::Evict { victims: vec![ColdVictim { grant, leased_until: Some(LogTime(7)) }] },
-        Version9Command::Seal { grant, fill: SlotCount(3), abandoned: vec![SlotIndex(2)] },
-    ];
-    let encoded = commands.map(|it| quarry_meta_state::entry::encode_command(&ShardCommand::Version9(it)).unwrap());
-    assert_eq!(encoded, [&[16, 0][..], &[16, 1, 1, 1, 1, 1, 1, 7], &[16, 2, 1, 1, 1, 3, 1, 2]]);
-    assert_eq!(quarry_meta_state::entry::encode_command(&DirectoryCommand::EnableVersion9).unwrap(), [18]);
 }

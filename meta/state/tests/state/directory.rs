@@ -73,7 +73,10 @@ pub(crate) struct Bench {
 impl Bench {
     /// An initialised directory that admitted nodes 1 to `nodes` and their regions.
     pub(crate) fn new(nodes: u64) -> Self {
-        let mut bench = Self { directory: Directory::new(), at: 1_000 };
+        Self::on(Directory::newest(), nodes)
+    }
+    pub(crate) fn on(directory: Directory, nodes: u64) -> Self {
+        let mut bench = Self { directory, at: 1_000 };
         bench.apply(DirectoryCommand::InitCluster(cluster(2)));
         for node in 1..=nodes {
             bench.apply(DirectoryCommand::AdmitCertificate(certificate(node)));
@@ -115,7 +118,7 @@ fn incarnation(number: u64) -> Incarnation {
 
 #[test]
 fn a_cluster_is_initialised_once() {
-    let mut bench = Bench { directory: Directory::new(), at: 1 };
+    let mut bench = Bench { directory: Directory::newest(), at: 1 };
     let refused = |init| DirectoryOutcome::Init(Err(init));
     assert_eq!(bench.create(1, "a"), Err(NamespaceRefusal::NotInitialised));
     let admit = DirectoryCommand::AdmitCertificate(certificate(1));

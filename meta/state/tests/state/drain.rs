@@ -30,8 +30,7 @@ struct Drain {
 
 impl Drain {
     fn new(nodes: u64, policy: Policy) -> Self {
-        let mut bench = Bench::with(nodes, policy, 1);
-        bench.apply(ShardCommand::Version9(Version9Command::Enable));
+        let bench = Bench::with(nodes, policy, 1);
         let mut limits = Limits::default();
         limits.job_bytes = u64::from(SLOTS * SLOT);
         Self { bench, limits, last_used: BTreeMap::new() }
@@ -186,8 +185,8 @@ fn moved_slabs_keep_their_rank_under_this_leader_and_the_next() {
     let slab = |name: &str| it.bench.shard.place_of(SPACE, &key(&format!("{name}-0"))).unwrap().grant;
     let (shortages, at_quota, incoming) = (&BTreeSet::new(), &BTreeSet::new(), &BTreeMap::new());
     let need = Need { watermarks: Watermarks::most(1), shortages, wanted: None, at_quota, incoming };
-    let same_leader = it.bench.shard.victims(need, |slab| it.last_used.get(&slab).copied().unwrap_or_default());
-    let next_leader = it.bench.shard.victims(need, |_| LogTime(it.bench.at));
+    let same_leader = it.bench.victims(need, |slab| it.last_used.get(&slab).map_or(0, |at| at.0));
+    let next_leader = it.bench.victims(need, |_| it.bench.at);
     for victims in [same_leader, next_leader] {
         assert_eq!(Vec::from_iter(victims.iter().map(|victim| victim.grant)), ["a", "b", "c", "d"].map(slab));
     }
@@ -202,15 +201,12 @@ fn nothing_is_dropped_without_a_target_without_eviction_or_while_a_node_with_roo
     it.limits.failing.insert(NodeId(3));
     assert_eq!(it.pass(), [Step::Leave(Obstacle::Failing(NodeId(3)))]);
     it.drain(3);
-    it.limits.incapable.insert(NodeId(2));
-    assert_eq!(it.pass(), [Step::Leave(Obstacle::NoTarget)]);
-    it.limits.incapable = [NodeId(1)].into();
-    assert_eq!(it.pass(), [Step::Leave(Obstacle::Incapable(NodeId(1)))]);
-    it.limits.incapable.clear();
     it.write("hotter", &[2], SLOTS, SLOT);
     it.write("hottest", &[2], SLOTS, SLOT);
     it.limits.configured.low = 0;
     assert_eq!(it.pass(), [Step::Leave(Obstacle::NoRoom)]);
+    it.drain(2);
+    assert_eq!(it.pass()[0], Step::Leave(Obstacle::NoTarget));
     assert_eq!(it.remaining(1).last, u64::from(SLOTS));
 }
 
@@ -295,15 +291,12 @@ fn an_open_grant_ends_after_its_last_commit() {
 }
 
 #[test]
-fn a_pinned_value_leaves_from_version_10_and_its_pin_keeps_the_old_slot() {
+fn a_pinned_value_leaves_and_its_pin_keeps_the_old_slot() {
     let mut it = Drain::with_copies(2, 1);
     it.write("hot", &[1], 1, SLOT);
     let written = it.bench.at;
     let pin = it.bench.pin(1, &["hot-0"], TTL);
     it.drain(1);
-    assert_eq!((it.pass(), it.remaining(1).last, it.remaining(1).pinned), (vec![], 1, 1));
-
-    it.bench.apply(ShardCommand::EnableVersion10);
     assert!(are_moves(&it.pass()));
     it.bench.wait(TTL / 2);
     it.bench.pin(2, &["hot-0"], TTL);

@@ -1,8 +1,9 @@
 //! Eviction: victim selection, validation and reuse of the freed memory.
 
-use crate::bench::{Bench, EXTENTS, GEN, META, REGION_BYTES, SLOT, SPACE, TTL, attested, entry, key, writer};
+use crate::bench::{
+    Bench, EXTENTS, GEN, META, REGION_BYTES, SLOT, SPACE, TTL, attested, entry, evict_leased, key, writer,
+};
 use quarry_meta_state::{
-    Shard,
     directory::{FeedChange, Labels, Policy, Standing},
     shard::{
         CommitRefusal, Committed, EvictRefusal, Evicted, GrantRefusal, GrantRequest, Mode, Need, ShardCommand,
@@ -21,11 +22,12 @@ use std::{
 };
 
 const EXTENT: u64 = REGION_BYTES / EXTENTS as u64;
-const WATERMARKS: Watermarks = Watermarks { low: 125, high: 188 };
+/// An operator's watermarks, which do not follow the rate of grants.
+const WATERMARKS: Watermarks = Watermarks { low: 125, high: 189 };
 const NO_SHORTAGE: BTreeSet<Shortage> = BTreeSet::new();
 
 fn evict(bench: &mut Bench, victims: &[GrantId]) -> Vec<Result<Evicted, EvictRefusal>> {
-    match bench.apply(ShardCommand::Evict { victims: victims.to_vec() }) {
+    match bench.apply(evict_leased(victims.to_vec())) {
         ShardOutcome::Evict(outcomes) => outcomes,
         other => panic!("{other:?}"),
     }
@@ -46,7 +48,7 @@ fn fill(bench: &mut Bench, grant: &Grant, name: &str) {
 }
 
 fn victims(bench: &Bench, shortages: &BTreeSet<Shortage>, leased: &BTreeMap<Ordinal, u64>) -> Vec<Victim> {
-    let last = |slab| LogTime(leased.get(&slab).copied().unwrap_or(0));
+    let last = |slab| leased.get(&slab).copied().unwrap_or(0);
     let need = Need {
         watermarks: WATERMARKS,
         shortages,
@@ -54,11 +56,11 @@ fn victims(bench: &Bench, shortages: &BTreeSet<Shortage>, leased: &BTreeMap<Ordi
         at_quota: &BTreeSet::new(),
         incoming: &BTreeMap::new(),
     };
-    bench.shard.victims(need, last)
+    bench.victims(need, last)
 }
 
 #[test]
-fn an_evicted_slab_is_quarantined_past_the_horizon() {
+fn a_slab_leased_up_to_the_horizon_is_quarantined_past_it() {
     let mut bench = Bench::new(2);
     let all = bench.free_bytes();
     let grant = filled(&mut bench, "k", 4);
@@ -112,9 +114,10 @@ fn an_invalid_victim_is_refused_and_changes_nothing() {
         EvictRefusal::Empty { grant: empty.id },
         EvictRefusal::UnknownSlab { grant: unknown },
     ];
-    let before = bench.shard.hash();
+    let mut without_victims = bench.shard.clone();
+    without_victims.apply(LogTime(bench.at), evict_leased(Vec::new()));
     assert_eq!(evict(&mut bench, &named), refused.map(Err));
-    assert_eq!(bench.shard.hash(), before, "nothing was changed");
+    assert_eq!(bench.shard.hash(), without_victims.hash(), "only the command was counted");
     assert_eq!(victims(&bench, &NO_SHORTAGE, &BTreeMap::new()), []);
     // The pin protects the slab even after its value is deleted.
     bench.delete("pinned1").unwrap();
@@ -123,21 +126,6 @@ fn an_invalid_victim_is_refused_and_changes_nothing() {
     evict(&mut bench, &[pinned.id]).remove(0).unwrap();
     assert_eq!(bench.current("pinned0"), None);
     bench.drain();
-}
-
-#[test]
-fn a_shard_of_version_6_evicts_no_durable_slab() {
-    let mut bench = Bench::with(1, Policy::new(Class::Durable, 1), 1);
-    let mut last = filled(&mut bench, "k", 1).id;
-    while bench.plan(1).is_ok() {
-        last = filled(&mut bench, &format!("{last}-"), 16).id;
-    }
-    let refused = EvictRefusal::NotCache { grant: last, class: Class::Durable };
-    assert_eq!(evict(&mut bench, &[last]), [Err(refused)]);
-    let shortages = BTreeSet::from([Shortage { namespace: SPACE, slot_size: SlotSize(SLOT) }]);
-    assert_eq!(victims(&bench, &shortages, &BTreeMap::new()), []);
-    let refused = bench.plan(1).unwrap_err();
-    assert_eq!(refused, GrantRefusal::NoSpace { needed: 1, found: 0, retry_after: None }, "no slab is evictable");
 }
 
 #[test]
@@ -153,7 +141,7 @@ fn lru_slabs_are_evicted_up_to_the_high_water_mark() {
     let ids = |victims: Vec<Victim>| victims.into_iter().map(|victim| victim.grant).collect::<Vec<_>>();
     assert_eq!(victims(&bench, &NO_SHORTAGE, &BTreeMap::new()), [], "at the watermark");
     filled(&mut bench, "last", 1);
-    // The high watermark is 18.8% of sixteen extents, which takes two more slabs.
+    // The high watermark is 18.9% of sixteen extents, which takes two more slabs.
     assert_eq!(ids(victims(&bench, &NO_SHORTAGE, &BTreeMap::new())), [slabs[0].id, slabs[1].id], "the oldest");
     let leased = BTreeMap::from([(slabs[0].id.sequence, bench.at + 7), (slabs[2].id.sequence, bench.at + 1)]);
     let chosen = victims(&bench, &NO_SHORTAGE, &leased);
@@ -163,28 +151,9 @@ fn lru_slabs_are_evicted_up_to_the_high_water_mark() {
     let leased: BTreeMap<Ordinal, u64> =
         (1..).zip(slabs.iter().rev()).map(|(after, slab)| (slab.id.sequence, bench.at + after)).collect();
     let chosen = ids(victims(&bench, &NO_SHORTAGE, &leased));
-    assert_eq!(chosen[1..], [slabs[13].id, slabs[12].id], "after the slab that was granted last and never leased");
+    assert_eq!(chosen, [slabs[12].id, slabs[11].id], "but the newest eighth awaits its readers");
     evict(&mut bench, &[slabs[0].id]).remove(0).unwrap();
     assert_eq!(ids(victims(&bench, &NO_SHORTAGE, &BTreeMap::new())), [], "quarantined memory counts as free");
-    bench.drain();
-}
-
-#[test]
-fn unused_grants_count_towards_the_low_watermark() {
-    let mut bench = Bench::new(1);
-    let whole = u32::try_from(EXTENT / u64::from(SLOT)).unwrap();
-    for number in 0..EXTENTS - 3 {
-        filled(&mut bench, &format!("{number}-"), whole);
-    }
-    filled(&mut bench, "more", whole * 3 / 4);
-    // Free memory alone is below the low watermark; the unused grant lifts it above.
-    let unused = bench.grant(whole * 3 / 4);
-    assert!(bench.shard.space().total.free_bytes < REGION_BYTES / 8);
-    assert_eq!(victims(&bench, &NO_SHORTAGE, &BTreeMap::new()), []);
-    bench.shard = Shard::decode(&bench.shard.encode()).unwrap();
-    assert_eq!(victims(&bench, &NO_SHORTAGE, &BTreeMap::new()), [], "a restored replica counts the same");
-    fill(&mut bench, &unused, "used");
-    assert_ne!(victims(&bench, &NO_SHORTAGE, &BTreeMap::new()), [], "committed values use up the headroom");
     bench.drain();
 }
 
@@ -340,7 +309,7 @@ fn only_a_namespace_recently_at_its_quota_keeps_headroom() {
             at_quota: &at_quota,
             incoming: &incoming,
         };
-        bench.shard.victims(need, |_| LogTime(0)).into_iter().map(|victim| victim.grant).collect::<Vec<_>>()
+        bench.victims(need, |_| 0).into_iter().map(|victim| victim.grant).collect::<Vec<_>>()
     };
     assert_eq!(ahead(&bench, &[SPACE]), [], "an eighth is left: the low watermark");
     filled(&mut bench, "more", 1);
@@ -373,11 +342,11 @@ fn a_value_filling_its_quota_is_evicted_only_for_one_that_fits() {
         at_quota: &at_quota,
         incoming: &incoming,
     };
-    assert_eq!(bench.shard.victims(need, |_| LogTime(0)), [], "the slab is too large to evict for headroom");
+    assert_eq!(bench.victims(need, |_| 0), [], "the slab is too large to evict for headroom");
     let never = BTreeSet::from([Shortage { namespace: SPACE, slot_size: SlotSize(17 * SLOT) }]);
-    assert_eq!(bench.shard.victims(Need { shortages: &never, ..need }, |_| LogTime(0)), []);
+    assert_eq!(bench.victims(Need { shortages: &never, ..need }, |_| 0), []);
     let again = BTreeSet::from([Shortage { namespace: SPACE, slot_size: large }]);
-    let chosen = bench.shard.victims(Need { shortages: &again, ..need }, |_| LogTime(0));
+    let chosen = bench.victims(Need { shortages: &again, ..need }, |_| 0);
     assert_eq!(chosen.into_iter().map(|victim| victim.grant).collect::<Vec<_>>(), [grant.id]);
     bench.drain();
 }
@@ -502,7 +471,7 @@ fn run_eviction(bench: &mut Bench, shortages: &BTreeSet<Shortage>, leased: &BTre
     if victims.is_empty() {
         return 0;
     }
-    match bench.shard.apply(LogTime(bench.at), ShardCommand::Evict { victims }) {
+    match bench.shard.apply(LogTime(bench.at), evict_leased(victims)) {
         ShardOutcome::Evict(outcomes) => outcomes.iter().filter(|outcome| outcome.is_ok()).count(),
         other => panic!("{other:?}"),
     }
@@ -539,7 +508,7 @@ fn a_drained_node_triggers_no_eviction() {
 }
 
 #[test]
-fn fragments_smaller_than_the_wanted_slot_are_not_headroom() {
+fn fragments_are_no_headroom_while_a_writer_finds_no_slot() {
     let mut bench = Bench::new(1);
     // Two slots of 3/8 of an extent leave a quarter of each extent free.
     let size = SlotSize(u32::try_from(EXTENT / 8 * 3).unwrap());
@@ -561,12 +530,15 @@ fn fragments_smaller_than_the_wanted_slot_are_not_headroom() {
         at_quota: &BTreeSet::new(),
         incoming: &none,
     };
-    let all = |wanted| bench.shard.victims(Need { wanted, ..need }, |_| LogTime(0));
+    let all = |wanted| bench.victims(Need { wanted, ..need }, |_| 0);
     assert_eq!(all(None), [], "a quarter of the memory is free");
     assert_eq!(all(Some(SlotSize(64))), [], "small slots fit in the fragments");
-    let victims = all(Some(size));
-    let lendable = BTreeMap::from([(NodeId(1), 1)]);
-    let evicted = bench.shard.victims(Need { wanted: Some(size), incoming: &lendable, ..need }, |_| LogTime(0));
+    assert_eq!(all(Some(size)), [], "no writer waits");
+    let shortages = &BTreeSet::from([Shortage { namespace: SPACE, slot_size: size }]);
+    let need = Need { shortages, wanted: Some(size), ..need };
+    let victims = bench.victims(need, |_| 0);
+    let lendable = BTreeMap::from([(NodeId(1), EXTENT)]);
+    let evicted = bench.victims(Need { incoming: &lendable, ..need }, |_| 0);
     assert_eq!(evicted, [], "an incoming extent makes eviction unnecessary");
     let freed: u64 = victims.iter().map(|victim| victim.bytes).sum();
     let lent = REGION_BYTES;

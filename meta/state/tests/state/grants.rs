@@ -415,10 +415,7 @@ fn a_snapshot_with_a_wrong_header_or_body_is_rejected() {
         let refused = SnapshotError::Version { since: SNAPSHOT_SINCE, newest, found: other };
         assert_eq!(of_version(other), Err(refused));
     }
-    for known in SNAPSHOT_SINCE..=StateVersion::OLDEST.number() {
-        assert_eq!(of_version(known).as_ref(), Ok(&bench.shard));
-    }
-    let directory = quarry_meta_state::Directory::new().encode();
+    let directory = quarry_meta_state::Directory::newest().encode();
     assert_eq!(Shard::decode(&directory), Err(SnapshotError::Machine { expected: 1, found: 0 }));
     assert!(matches!(Shard::decode(&bytes[..bytes.len() - 1]), Err(SnapshotError::Body { .. })));
     assert_eq!(bench.shard.namespace(SPACE).unwrap().name, "blocks");

@@ -1,7 +1,7 @@
 //! Lending between a directory and several shards with simulated leaders. Checks *Nothing leaks* after every step.
 
 use crate::{
-    bench::attested,
+    bench::{attested, evict_leased, plan_eviction},
     directory::{certificate, cluster, region, register},
 };
 use quarry_meta_state::{
@@ -60,9 +60,9 @@ impl World {
     }
     /// A cluster with the given region sizes on each node and nothing lent yet.
     fn with(nodes: u64, shards: u32, copies: u8, regions: &[u64]) -> Self {
-        let made = (1..=shards).map(|id| Shard::new(ShardId(id), Settings::new(Generation(1), shards)));
+        let made = (1..=shards).map(|id| Shard::newest(ShardId(id), Settings::new(Generation(1), shards)));
         let mut world = Self {
-            directory: Directory::new(),
+            directory: Directory::newest(),
             shards: made.collect(),
             at: 1_000,
             request_count: 0,
@@ -129,7 +129,7 @@ impl World {
                             && let Some((_, victims)) =
                                 self.shards[index].victims_of_an_extent(*node, 1, |_| LogTime(0))
                         {
-                            self.apply(index, ShardCommand::Evict { victims });
+                            self.apply(index, evict_leased(victims));
                         }
                     }
                 }
@@ -254,7 +254,7 @@ impl World {
             at_quota: &BTreeSet::new(),
             incoming: &expected,
         };
-        shard.victims(need, |_| LogTime(0))
+        plan_eviction(shard, self.at, need, |_| 0)
     }
     fn fill(&mut self, index: usize, grant: &Grant) {
         let shards = u32::try_from(self.shards.len()).unwrap();
@@ -363,7 +363,7 @@ fn the_largest_shard_donates_until_the_shards_are_balanced() {
             if world.put(index, SLOTS).is_none() {
                 let victims = world.shards[index].victims_of_an_extent(NodeId(1), 1, |_| LogTime(0));
                 assert!(victims.is_some(), "round {round}: shard {index} has {:?}", world.lent(1));
-                world.apply(index, ShardCommand::Evict { victims: victims.unwrap().1 });
+                world.apply(index, evict_leased(victims.unwrap().1));
             }
         }
     }
@@ -444,7 +444,7 @@ fn the_ledger_detects_an_extent_with_two_owners_or_none() {
     let violation = ledger(&premature, &shards).unwrap_err();
     assert!(violation.to_string().contains("held by shard-1"), "{violation}");
     // A shard that lags is fine, but one that saw a lending and lost the extent is a leak.
-    let fresh = Shard::new(ShardId(2), Settings::new(Generation(1), 2));
+    let fresh = Shard::newest(ShardId(2), Settings::new(Generation(1), 2));
     assert!(ledger(&world.directory, &[&world.shards[0], &fresh]).is_ok(), "it has not seen the lending yet");
     let mut returning = world.shards[1].clone();
     let (given, lend) = returning.idle_extents().next().unwrap();
@@ -464,7 +464,7 @@ fn unconfirmed_lendings_and_returns_are_in_transit() {
     let memory: Vec<ShardMemory> = world.shards.iter().map(Shard::memory).collect();
     assert_eq!(world.directory.in_transit(&memory), BTreeMap::new(), "both shards have applied their lendings");
     // This replica has not applied its lendings yet.
-    let late = Shard::new(ShardId(2), Settings::new(Generation(1), 2)).memory();
+    let late = Shard::newest(ShardId(2), Settings::new(Generation(1), 2)).memory();
     let incoming = BTreeMap::from([(NodeId(1), EXTENT)]);
     assert_eq!(world.directory.in_transit(&[memory[0].clone(), late]), incoming);
     let mut donor = world.shards[1].clone();

@@ -173,7 +173,7 @@ fn the_drain_of_a_stopping_node_ends_with_its_process_and_a_late_request_begins_
     let death = bench().directory.plan_death(NodeId(1)).unwrap();
     for ending in [death, register(1, 77), DirectoryCommand::RaiseGeneration { generation: Generation(2) }] {
         let mut bench = bench();
-        let mut shard = Shard::new(ShardId(1), Settings::new(Generation(1), 2));
+        let mut shard = Shard::newest(ShardId(1), Settings::new(Generation(1), 2));
         let stop = announce_stop(&bench);
         bench.apply(stop.clone());
         apply_feed(&bench.directory, &mut shard);
@@ -202,7 +202,7 @@ fn an_operators_drain_before_or_during_a_stop_outlasts_it() {
 #[test]
 fn a_data_node_is_drained_decommissioned_and_forgotten_in_every_shard() {
     let mut bench = bench();
-    let mut shard = Shard::new(ShardId(1), Settings::new(Generation(1), 2));
+    let mut shard = Shard::newest(ShardId(1), Settings::new(Generation(1), 2));
     for index in 0..4 {
         for node in 1..=2 {
             bench.apply(DirectoryCommand::LendExtent { extent: extent(node, index), shard: ShardId(1) });

@@ -1,10 +1,10 @@
 //! The metadata budget: what counts in which part, receipts, and how namespaces share a part.
 
-use crate::bench::{Bench, SPACE, entry, version};
+use crate::bench::{Bench, SPACE, entry, evict_leased, version};
 use quarry_meta_state::{
     Shard,
     shard::{
-        CommitEntry, CommitRefusal, Committed, Mode, ShardCommand,
+        CommitEntry, CommitRefusal, Committed, Mode,
         metadata::{Account, Budget, Part, Usage},
     },
 };
@@ -13,15 +13,9 @@ use quarry_wire::ids::SlotIndex;
 const MIB: u64 = 1 << 20;
 const BUDGET: Budget = Budget(100 * MIB);
 
-fn version_12() -> Bench {
-    let mut bench = Bench::new(2);
-    bench.apply(ShardCommand::EnableVersion12);
-    bench
-}
-
 #[test]
 fn a_receipt_answers_a_retried_commit_also_after_a_snapshot() {
-    let mut bench = version_12();
+    let mut bench = Bench::new(2);
     let grant = bench.grant(3);
     let (stored, refused) = (entry(0, "a", 1, Mode::Create), entry(1, "a", 2, Mode::Create));
     bench.commit(&grant, stored.clone()).unwrap();
@@ -47,25 +41,26 @@ fn a_receipt_answers_a_retried_commit_also_after_a_snapshot() {
     bench.drain();
 }
 
+/// The metadata that is left of an evicted slab with eight keys of this length.
+pub(crate) fn left_by_eviction(mut bench: Bench, key_bytes: usize) -> u64 {
+    let grant = bench.grant(8);
+    for slot in 0..8 {
+        bench.commit(&grant, entry(slot, &format!("{slot:key_bytes$}"), 1, Mode::Create)).unwrap();
+    }
+    bench.apply(evict_leased(vec![grant.id]));
+    let usage = bench.shard.metadata_of(SPACE);
+    assert_eq!(usage.bytes(), usage.outcomes);
+    usage.outcomes
+}
+
 #[test]
-fn from_version_12_an_evicted_slab_keeps_no_keys() {
-    let evicted = |mut bench: Bench, key_bytes: usize| {
-        let grant = bench.grant(8);
-        for slot in 0..8 {
-            bench.commit(&grant, entry(slot, &format!("{slot:key_bytes$}"), 1, Mode::Create)).unwrap();
-        }
-        bench.apply(ShardCommand::Evict { victims: vec![grant.id] });
-        let usage = bench.shard.metadata_of(SPACE);
-        assert_eq!(usage.bytes(), usage.outcomes);
-        usage.outcomes
-    };
-    assert_eq!(evicted(version_12(), 500), evicted(version_12(), 1));
-    assert_eq!(evicted(Bench::new(2), 500), evicted(Bench::new(2), 1) + 8 * 499);
+fn an_evicted_slab_keeps_no_keys() {
+    assert_eq!(left_by_eviction(Bench::new(2), 500), left_by_eviction(Bench::new(2), 1));
 }
 
 #[test]
 fn pins_and_deletes_of_absent_keys_count_until_they_end() {
-    let mut bench = version_12();
+    let mut bench = Bench::new(2);
     let grant = bench.grant(1);
     bench.commit(&grant, entry(0, "a", 1, Mode::Create)).unwrap();
     bench.wait(120_000);

@@ -1,4 +1,4 @@
-//! State version 10: the pins of lookups, and their limits.
+//! The pins of lookups, and their limits.
 
 use crate::bench::{Bench, REGION_BYTES, SLOT, SPACE, attested, entry, key, version, writer};
 use quarry_meta_state::{
@@ -15,7 +15,7 @@ use std::time::Duration;
 const TERM: Duration = Duration::from_secs(30);
 
 /// Fills a slab with values, and returns their places.
-fn slab(bench: &mut Bench, name: &str, slots: u32) -> Vec<SlotRef> {
+pub(crate) fn slab(bench: &mut Bench, name: &str, slots: u32) -> Vec<SlotRef> {
     let grant = bench.grant(slots);
     let names = Vec::from_iter((0..slots).map(|slot| format!("{name}-{slot}")));
     let entries = (0..).zip(&names).map(|(slot, name)| entry(slot, name, 5, Mode::Create)).collect();
@@ -28,7 +28,7 @@ fn command(owner: u8, places: &[SlotRef], release: &[PinId]) -> ShardCommand {
     ShardCommand::PinRuns(PinRuns { owner: writer(owner), duration: TERM, release: release.to_vec(), runs })
 }
 
-fn pin(bench: &mut Bench, owner: u8, places: &[SlotRef], release: &[PinId]) -> PinnedRuns {
+pub(crate) fn pin(bench: &mut Bench, owner: u8, places: &[SlotRef], release: &[PinId]) -> PinnedRuns {
     match bench.apply(command(owner, places, release)) {
         ShardOutcome::PinRuns(pinned) => pinned,
         other => panic!("{other:?}"),
@@ -97,8 +97,6 @@ fn sparse_pins_hold_whole_slabs_and_leave_a_neighbour_a_share_of_the_rest() {
 
     let share_of = |bytes: u64| bytes / 100 * LOOKUP_MEMORY_PERCENT;
     let left = |bench: &Bench| [SPACE, NamespaceId(2)].map(|namespace| bench.shard.pin_share(namespace).left_bytes());
-    assert_eq!(left(&bench), [share_of(REGION_BYTES) - held; 2], "older replicas apply the same entries");
-    bench.apply(ShardCommand::EnableVersion12);
     bench.shard = Shard::decode(&bench.shard.encode()).unwrap();
     assert_eq!(left(&bench), [share_of(REGION_BYTES) - held, share_of(REGION_BYTES - held)]);
 

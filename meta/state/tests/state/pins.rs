@@ -8,7 +8,7 @@ use quarry_meta_state::{
 };
 use quarry_wire::{
     ids::{FeedNumber, Generation, LendNumber, NodeId, PinId, SlotIndex},
-    limits::{KEYS_PER_PIN_MAX, OLD_PINS_PER_OWNER_MAX, OLD_PINS_PER_SHARD_MAX, OUTCOME_KEPT, PIN_MAX, QUARANTINE},
+    limits::{KEYS_PER_PIN_MAX, OUTCOME_KEPT, PIN_MAX, PINS_PER_OWNER_MAX, QUARANTINE},
     units::{LogTime, millis},
 };
 use std::{collections::BTreeSet, time::Duration};
@@ -231,39 +231,20 @@ fn a_pin_over_the_duration_key_or_owner_limit_is_refused() {
     }
     let pin = bench.pin(1, &["a"], longest);
     assert!(matches!(bench.renew(1, pin, longest + 1), Err(RenewRefusal::Duration { .. })));
-    for _ in 1..OLD_PINS_PER_OWNER_MAX {
-        bench.pin(1, &["a"], longest);
+    for _ in 1..PINS_PER_OWNER_MAX {
+        let requested = bench.pin_request(1, &["a"], longest);
+        // The checks after each step would be too slow here.
+        bench.shard.apply(LogTime(bench.at), ShardCommand::Pin(requested));
     }
     bench.wait(SECOND);
     let requested = bench.pin_request(1, &["a"], SECOND);
     let retry_after = PIN_MAX - Duration::from_secs(1);
-    let limit = u32::try_from(OLD_PINS_PER_OWNER_MAX).unwrap();
+    let limit = u32::try_from(PINS_PER_OWNER_MAX).unwrap();
     assert_eq!(bench.pin_as(requested.clone()), Err(PinRefusal::OwnersPins { limit, retry_after }));
     // The refusal was not recorded, so the same request succeeds after a release.
     assert!(bench.release(1, pin));
     assert!(bench.pin_as(requested).unwrap().pin.is_some());
     bench.wait(longest);
-    assert_eq!(bench.shard.pins(), 0);
-    bench.drain();
-}
-
-#[test]
-fn pins_per_shard_are_limited_before_version_10() {
-    let mut bench = Bench::new(1);
-    put(&mut bench, "a", 5);
-    let at = LogTime(bench.at);
-    for number in 0..OLD_PINS_PER_SHARD_MAX {
-        let owner = u8::try_from(number / OLD_PINS_PER_OWNER_MAX).unwrap();
-        let requested = bench.pin_request(owner, &["a"], 60 * SECOND);
-        // Bypass the per-step invariant checks, which would be too slow here.
-        let outcome = bench.shard.apply(at, ShardCommand::Pin(requested));
-        assert!(matches!(outcome, ShardOutcome::Pin(Ok(_))), "{outcome:?}");
-    }
-    let requested = bench.pin_request(200, &["a"], SECOND);
-    let limit = u32::try_from(OLD_PINS_PER_SHARD_MAX).unwrap();
-    let retry_after = Duration::from_secs(60);
-    assert_eq!(bench.pin_as(requested), Err(PinRefusal::ShardsPins { limit, retry_after }));
-    bench.wait(60 * SECOND);
     assert_eq!(bench.shard.pins(), 0);
     bench.drain();
 }

@@ -4,7 +4,7 @@
 //! Every step must account for each byte of every region (*Nothing leaks*). Once all messages are delivered, each shard
 //! must hold exactly the extents lent to it.
 
-use crate::bench::cases;
+use crate::bench::{cases, evict_leased};
 use crate::directory::{UUID, certificate, cluster, extent, node_key, region, register};
 use proptest::{collection::vec, prelude::*};
 use quarry_meta_state::{
@@ -103,9 +103,9 @@ struct World {
 
 impl World {
     fn new() -> Self {
-        let shard = |id| Shard::new(ShardId(id), Settings::new(Generation(1), 2));
+        let shard = |id| Shard::newest(ShardId(id), Settings::new(Generation(1), 2));
         let mut world = Self {
-            directory: Directory::new(),
+            directory: Directory::newest(),
             shards: [shard(1), shard(2)],
             at: 1_000,
             request_count: 0,
@@ -296,7 +296,7 @@ impl World {
                 let ids =
                     grants.into_iter().filter_map(|at| self.grants.get(usize::from(at) % self.grants.len().max(1)));
                 let victims = ids.map(|grant| grant.id).collect();
-                self.shard(shard.into(), ShardCommand::Evict { victims });
+                self.shard(shard.into(), evict_leased(victims));
             }
             Step::Again(index) => {
                 let index = usize::from(index) % self.log.len();
@@ -377,7 +377,7 @@ proptest! {
             world.run(step);
         }
         // Replay the log on a second replica that restores a snapshot midway.
-        let mut other = Directory::new();
+        let mut other = Directory::newest();
         for (index, (at, command)) in world.log.iter().enumerate() {
             let bytes = Entry { at: LogTime(*at), commands: vec![command.clone()] }.encode().unwrap();
             for command in Entry::<DirectoryCommand>::decode(&bytes).unwrap().commands {

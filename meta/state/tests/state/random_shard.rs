@@ -2,7 +2,8 @@
 //! must agree, and all memory must be free at the end.
 
 use crate::bench::{
-    Bench, GEN, META, SLOT, SPACE, attested, cases, extent, key, lend, lent, region_change, version, writer,
+    Bench, GEN, META, SLOT, SPACE, attested, cases, evict_leased, extent, key, lend, lent, region_change, version,
+    writer,
 };
 use proptest::{collection::vec, prelude::*, test_runner::TestCaseResult};
 use quarry_meta_state::{
@@ -27,7 +28,7 @@ use std::{
 };
 
 #[derive(Clone, Debug)]
-enum Step {
+pub(crate) enum Step {
     Wait(u16),
     /// An entry with an earlier stamp.
     Back(u16),
@@ -164,7 +165,7 @@ enum Step {
     Again(u16),
 }
 
-fn step() -> impl Strategy<Value = Step> {
+pub(crate) fn step() -> impl Strategy<Value = Step> {
     let entries = || vec((0u8..10, 0u8..6, 0u8..12, any::<u8>()), 1..5);
     prop_oneof![
         4 => (0u16..6_000).prop_map(Step::Wait),
@@ -218,11 +219,11 @@ struct History {
     /// Every applied command, with its stamp.
     log: Vec<(u64, ShardCommand)>,
     incarnations: [u64; 4],
+    evict: fn(Vec<GrantId>) -> ShardCommand,
 }
 
 impl History {
-    fn new(policy: Policy) -> Self {
-        let bench = Bench::with(3, policy, 1);
+    fn new(bench: Bench, evict: fn(Vec<GrantId>) -> ShardCommand) -> Self {
         Self {
             bench,
             grants: Vec::new(),
@@ -230,6 +231,7 @@ impl History {
             live_pins: BTreeMap::new(),
             log: Vec::new(),
             incarnations: [1; 4],
+            evict,
         }
     }
     fn apply(&mut self, command: ShardCommand) {
@@ -499,13 +501,13 @@ impl History {
                         at_quota: &BTreeSet::from([SPACE]),
                         incoming: &BTreeMap::new(),
                     };
-                    let proposed = self.bench.shard.victims(need, |_| LogTime(0));
+                    let proposed = self.bench.victims(need, |_| 0);
                     proposed_count = proposed.len();
                     victims.splice(0..0, proposed.into_iter().map(|victim| victim.grant));
                 }
-                self.log.push((self.bench.at, ShardCommand::Evict { victims: victims.clone() }));
+                self.log.push((self.bench.at, (self.evict)(victims.clone())));
                 let at_once = self.bench.shard.next_deadline().is_none_or(|due| due.0 > self.bench.at);
-                let ShardOutcome::Evict(outcomes) = self.bench.apply(ShardCommand::Evict { victims }) else {
+                let ShardOutcome::Evict(outcomes) = self.bench.apply((self.evict)(victims)) else {
                     panic!("expected an Evict outcome")
                 };
                 // Due deadlines may have removed some victims first.
@@ -586,8 +588,7 @@ fn commit_entry((slot, name, clock, mode): (u8, u8, u8, u8)) -> CommitEntry {
 }
 
 /// Replays the log on a second replica, round-tripping each entry and one snapshot through their encodings.
-fn replay(policy: Policy, log: &[(u64, ShardCommand)], snapshot_after: usize) -> Shard {
-    let mut shard = Bench::with(3, policy, 1).shard;
+fn replay(mut shard: Shard, log: &[(u64, ShardCommand)], snapshot_after: usize) -> Shard {
     for (index, (at, command)) in log.iter().enumerate() {
         let bytes = Entry { at: LogTime(*at), commands: vec![command.clone()] }.encode().unwrap();
         let entry = Entry::<ShardCommand>::decode(&bytes).unwrap();
@@ -601,16 +602,23 @@ fn replay(policy: Policy, log: &[(u64, ShardCommand)], snapshot_after: usize) ->
     shard
 }
 
-fn run(policy: Policy, steps: Vec<Step>, snapshot_after: usize) -> TestCaseResult {
-    let mut history = History::new(policy);
+/// Runs a history on a shard of three nodes. `evict` makes its evictions.
+pub(crate) fn run(
+    bench: Bench,
+    evict: fn(Vec<GrantId>) -> ShardCommand,
+    steps: Vec<Step>,
+    snapshot_after: usize,
+) -> TestCaseResult {
+    let first = bench.shard.clone();
+    let mut history = History::new(bench, evict);
     for (index, step) in steps.into_iter().enumerate() {
-        // Half of the histories finish an upgrade on the way to their snapshot.
+        // Half of the histories raise the shard on the way to their snapshot. It may have that version already.
         if 2 * index == snapshot_after {
-            history.apply(ShardCommand::EnableVersion12);
+            history.apply(ShardCommand::ENTER_NEWEST);
         }
         history.run(step);
     }
-    let other = replay(policy, &history.log, snapshot_after);
+    let other = replay(first, &history.log, snapshot_after);
     prop_assert_eq!(other.hash(), history.bench.shard.hash());
     prop_assert_eq!(&other, &history.bench.shard);
     assert_eq!(history.bench.shard.generation(), GEN);
@@ -623,12 +631,12 @@ proptest! {
 
     #[test]
     fn every_invariant_holds_after_every_command(steps in vec(step(), 1..120), snapshot_after in 0usize..60) {
-        run(Policy { least: 1, ..Policy::new(Class::Cache, 3) }, steps, snapshot_after)?;
+        run(Bench::new(3), evict_leased, steps, snapshot_after)?;
     }
 
     #[test]
     fn every_invariant_holds_with_two_needed_copies_and_a_quota(steps in vec(step(), 1..120), snapshot_after in 0usize..60) {
         let policy = Policy { quota_bytes: Some(40 * u64::from(SLOT)), ..Policy::new(Class::Cache, 2) };
-        run(policy, steps, snapshot_after)?;
+        run(Bench::with(3, policy, 1), evict_leased, steps, snapshot_after)?;
     }
 }

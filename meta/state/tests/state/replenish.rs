@@ -20,7 +20,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 fn limits() -> Limits {
     let mut limits = Limits::default();
-    limits.capable = (1..=4).map(NodeId).collect();
     limits.job_bytes = u64::MAX;
     limits
 }
@@ -55,7 +54,7 @@ fn next_job(bench: &Bench, backlog: &mut Backlog, limits: &Limits) -> Option<Job
 fn assert_no_eviction(bench: &Bench) {
     let (shortages, at_quota, incoming) = (&BTreeSet::new(), &BTreeSet::from([SPACE]), &BTreeMap::new());
     let need = Need { watermarks: Watermarks::default(), shortages, wanted: None, at_quota, incoming };
-    assert_eq!(bench.shard.victims(need, |_| LogTime(0)), []);
+    assert_eq!(bench.victims(need, |_| 0), []);
 }
 
 /// Runs jobs until none is possible, and returns their number.
@@ -116,17 +115,16 @@ fn the_new_holder_is_a_usable_node_in_another_zone_if_possible() {
     };
     bench.apply_feed(vec![region_change(3, 1, true), lent(3, 0, 1, 1)]);
     bench.apply_feed([(1, "a"), (2, "a"), (3, "b")].map(|(node, zone)| standing(node, Standing::Serving, zone)).into());
-    let target = |bench: &Bench, silent: &[u64], old: &[u64]| {
+    let target = |bench: &Bench, silent: &[u64]| {
         let mut limits = limits();
         limits.avoid = silent.iter().copied().map(NodeId).collect();
-        limits.capable.retain(|node| !old.contains(&node.0));
         next_job(bench, &mut bench.shard.replenish_backlog(), &limits).map(|job| job.target.0)
     };
-    assert_eq!(target(&bench, &[], &[]), Some(3));
-    assert_eq!((target(&bench, &[3], &[]), target(&bench, &[], &[3])), (Some(2), Some(2)));
-    assert_eq!((target(&bench, &[1], &[]), target(&bench, &[], &[1])), (None, None), "the source is unusable");
+    assert_eq!(target(&bench, &[]), Some(3));
+    assert_eq!(target(&bench, &[3]), Some(2));
+    assert_eq!(target(&bench, &[1]), None, "the source is unusable");
     bench.apply_feed(vec![standing(3, Standing::Draining, "b")]);
-    assert_eq!((target(&bench, &[], &[]), target(&bench, &[2], &[])), (Some(2), None));
+    assert_eq!((target(&bench, &[]), target(&bench, &[2])), (Some(2), None));
 }
 
 #[test]

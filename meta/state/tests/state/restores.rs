@@ -2,7 +2,7 @@
 
 use crate::bench::{Bench, REGION_BYTES, SPACE, entry, extent, key, region};
 use quarry_meta_state::{
-    Shard,
+    Shard, StateVersion,
     directory::{FeedChange, FeedEntry, FeedSlice, Namespace, Policy, RegionState},
     shard::{
         CommitEntry, Committed, Mode, ShardCommand, ShardOutcome,
@@ -211,6 +211,7 @@ fn resharding_keeps_the_rest_of_a_hold() {
 }
 
 #[test]
-fn resharding_a_cache_keeps_state_version_6() {
-    assert!(Shard::reshard(&[Bench::new(2).shard], 3).iter().all(|shard| !shard.is_durable_enabled()));
+fn resharding_a_cache_keeps_its_version_and_enables_no_durable_values() {
+    let shards = Shard::reshard(&[Bench::new(2).shard], 3);
+    assert!(shards.iter().all(|shard| shard.has_entered(StateVersion::NEWEST) && !shard.is_durable_enabled()));
 }

@@ -10,7 +10,10 @@ use std::io;
 
 /// A shard with grants, commits, refusals, pins and deletes.
 fn populated() -> Bench {
-    let mut bench = Bench::new(3);
+    populate(Bench::new(3))
+}
+
+pub(crate) fn populate(mut bench: Bench) -> Bench {
     let first = bench.grant(16);
     let entries = (0..14).map(|slot| entry(slot, &format!("key-{slot}"), 10 + u64::from(slot), Mode::Create)).collect();
     let outcomes = bench.publish_with(&first, entries, vec![attested(1), attested(2)]);
@@ -45,7 +48,7 @@ fn the_bytes_of_a_known_state_never_change_within_a_version() {
     // A different hash means that the snapshot format changed, which requires a new state version.
     assert_eq!(hex::encode(bench.shard.hash()), RECORDED);
 }
-const RECORDED: &str = "9635f006c1fa01045448d6981f8209c0ab6b263e022bb092fbfee78e9b78d27c";
+const RECORDED: &str = "18ef73b67a3561bbe9847e562b6bddd9b603656d0fbac0ef8a76151f8c3321ab";
 
 #[test]
 fn a_snapshot_round_trips_and_clones_diverge() {

@@ -33,7 +33,6 @@ impl Tiered {
     fn new() -> Self {
         let disk = DiskReport { node: NODE, id: Some(1), tail: 0, is_online: true };
         let mut it = Self { bench: Bench::new(1), disk, head: 0, clock: 0, incarnation: 1 };
-        it.bench.apply(ShardCommand::EnableVersion10);
         it.report();
         it
     }
@@ -245,7 +244,6 @@ proptest! {
         steps in vec((0..8_u8, any::<u64>()), 0..50),
     ) {
         let (mut it, mut backlog) = (Tiered::new(), Backlog::default());
-        it.bench.apply(ShardCommand::EnableVersion11);
         let (mut new, mut slabs) = (0, Vec::new());
         for (step, pick) in steps {
             let is_put = step < 3;

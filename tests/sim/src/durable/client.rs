@@ -209,7 +209,7 @@ impl DurableClient {
         let shard = shard_of(number);
         let resolved = self.cluster.world.read_leader(shard, |state| state.resolve(NAMESPACE, &key(number)))??;
         match resolved.copies.first() {
-            Some(copy) => _ = self.client.propose(shard, ShardCommand::Evict { victims: vec![copy.grant] }).await,
+            Some(copy) => self.client.evict(shard, vec![copy.grant]).await,
             None => _ = spawn_local(load(Rc::clone(&self.cluster), number)),
         }
         Some(())

@@ -38,7 +38,7 @@ use client::DurableClient;
 use cluster::Cluster;
 use quarry_meta_state::{
     directory::Policy,
-    shard::{ShardCommand, Version9Command, durable::DurableCommand},
+    shard::{ShardCommand, durable::DurableCommand},
 };
 use quarry_raft::sim;
 use quarry_wire::grant::Class;
@@ -94,8 +94,6 @@ async fn start(world: &Rc<World>, options: Options) -> Result<Rc<Cluster>, Strin
     for shard in World::shards() {
         let enable = ShardCommand::Durable(DurableCommand::Enable);
         Client::internal(world).propose(shard, enable).await.ok_or("a shard does not enable durable values")?;
-        let enable = ShardCommand::Version9(Version9Command::Enable);
-        Client::internal(world).propose(shard, enable).await.ok_or("a shard does not enter state version 9")?;
     }
     if options.keeps_history
         && let Some(Meta::Unreplicated(meta)) = world.metas().next()

@@ -153,7 +153,6 @@ impl OriginIo for SimIo {
             }
             reply => reply?,
         };
-        let version_id = blob.as_ref().map(|blob| blob.version_id.clone()).unwrap_or_default();
         let object = blob.map(|blob| v1::OriginObject {
             etag: blob.etag,
             length: LENGTH,
@@ -161,7 +160,7 @@ impl OriginIo for SimIo {
             checksum: blob.uploaded_as.map_or(0, |(_, checksum)| checksum),
             ..Default::default()
         });
-        Ok((NODE, v1::LookReply { failure: None, object, origin_ms, version_id }))
+        Ok((NODE, v1::LookReply { object, origin_ms, ..Default::default() }))
     }
 
     async fn abort(&self, target: v1::UploadTarget) -> Result<(), OriginError> {
@@ -171,8 +170,8 @@ impl OriginIo for SimIo {
 
     async fn delete(&self, _: NodeId, message: v1::DeleteOriginRequest) -> ChangeResult {
         let key = self.id.key.clone();
-        let v1::DeleteOriginRequest { etag, version_id, not_after_ms, .. } = message;
-        let result = self.link.write(move |origin| origin.delete(&key, &etag, &version_id, not_after_ms)).await;
+        let v1::DeleteOriginRequest { etag, not_after_ms, .. } = message;
+        let result = self.link.write(move |origin| origin.delete(&key, &etag, not_after_ms)).await;
         result.map_or_else(Into::into, |()| reply(Outcome::Done, None))
     }
 }
@@ -243,7 +242,7 @@ impl SingleUploadIo for SimIo {
     async fn put(&self, _: NodeId, _: Layout, commit: v1::CommitUploadRequest) -> ChangeResult {
         let upload = self.upload(&commit.target.expect("a put names its upload"));
         let bytes = match self.page() {
-            Ok(bytes) if !self.link.injects("older data node", 100) => bytes,
+            Ok(bytes) if !self.link.injects("unavailable data node", 100) => bytes,
             _ => return reply(Outcome::Failed, Some(Kind::Unavailable)),
         };
         match self.link.write(move |origin| origin.put(&upload, bytes, commit.not_after_ms)).await {

@@ -33,7 +33,7 @@ use quarry_meta_state::{
     RequestId, Shard,
     directory::{DirectoryCommand, DirectoryOutcome, Policy},
     shard::{
-        ShardCommand, ShardOutcome, Version9Command,
+        ShardOutcome,
         objects::{ObjectCommand, ObjectResult},
     },
 };
@@ -76,7 +76,7 @@ async fn propose(client: &mut Client, shard: ShardId, command: ObjectCommand) ->
 
 /// Runs the scenario. Requires a `LocalSet`.
 pub(crate) async fn scenario(world: &Rc<World>, profile: FaultProfile, log: &Rc<ClientLog>, overwrites: bool) {
-    if let Err(why) = bootstrap(world, overwrites).await {
+    if let Err(why) = bootstrap(world).await {
         return world.checks.violation(format!("bootstrap failed: {why}"));
     }
     let origin = Origin::draw(Arc::clone(&world.checks), world.mutant() == Some(Mutant::UnversionedBlocks));
@@ -123,7 +123,7 @@ pub(crate) async fn scenario(world: &Rc<World>, profile: FaultProfile, log: &Rc<
     link.wait_for_late_requests().await;
 }
 
-async fn bootstrap(world: &Rc<World>, overwrites: bool) -> Result<(), String> {
+async fn bootstrap(world: &Rc<World>) -> Result<(), String> {
     run::bootstrap(world).await?;
     let create = DirectoryCommand::CreateObjectNamespace {
         request: RequestId { at: LogTime(0), random: 2 },
@@ -144,11 +144,6 @@ async fn bootstrap(world: &Rc<World>, overwrites: bool) -> Result<(), String> {
                 return Err(format!("{shard} does not enable objects"));
             }
             pause(50, 50).await;
-        }
-        client.propose(shard, ShardCommand::Version9(Version9Command::Enable)).await;
-        // Overwrites differ between the versions, and a cluster may run on either.
-        if overwrites && sim::chance(750) {
-            client.propose(shard, ShardCommand::EnableVersion10).await;
         }
     }
     Ok(())

@@ -26,7 +26,6 @@ pub(super) type Bytes = u32;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Blob {
     pub(super) etag: String,
-    pub(super) version_id: String,
     pub(super) bytes: Bytes,
     /// The version and checksum in its metadata; `None` if the stranger, a writer other than Quarry, created it.
     pub(super) uploaded_as: Option<(Version, u32)>,
@@ -53,9 +52,7 @@ pub(super) enum Commit {
 
 pub(super) struct Origin {
     pub(super) rules: OriginRules,
-    /// Whether it is an S3 bucket with versioning behind data nodes of older releases, which delete by version ID.
-    versioned: bool,
-    /// Set for the mutant whose block IDs lack the object's version. Unrelated to `versioned`.
+    /// Set for the mutant whose block IDs lack the object's version.
     unversioned_blocks: bool,
     blobs: BTreeMap<ObjectKey, Blob>,
     /// The staged parts by block ID.
@@ -71,17 +68,15 @@ pub(super) struct Origin {
 impl Origin {
     /// An empty origin of a random kind.
     pub(super) fn draw(checks: Arc<Checks>, unversioned_blocks: bool) -> Self {
-        let (name, kind, versioned) = match sim::roll(4) {
-            0 => ("folder", OriginKind::Folder, false),
-            1 => ("Azure", OriginKind::Azure, false),
-            2 => ("S3", OriginKind::S3, false),
-            _ => ("S3 with versions", OriginKind::S3, true),
+        let (name, kind) = match sim::roll(3) {
+            0 => ("folder", OriginKind::Folder),
+            1 => ("Azure", OriginKind::Azure),
+            _ => ("S3", OriginKind::S3),
         };
         sim::note(format_args!("origin: {name}"));
         checks.count(name);
         Self {
             rules: OriginRules { kind, request_ttl: REQUEST_TTL, clock_margin: CLOCK_MARGIN },
-            versioned,
             unversioned_blocks,
             blobs: BTreeMap::new(),
             staged: BTreeMap::new(),
@@ -196,19 +191,18 @@ impl Origin {
         self.open.remove(&upload.id);
     }
 
-    /// Deletes the object if it has this ETag and this version ID, which is empty without versioning.
-    pub(super) fn delete(&mut self, key: &ObjectKey, etag: &str, version_id: &str, not_after_ms: u64) {
-        let matches = |blob: &Blob| blob.etag == etag && blob.version_id == version_id;
+    /// Deletes the object if it has this ETag.
+    pub(super) fn delete(&mut self, key: &ObjectKey, etag: &str, not_after_ms: u64) {
         if self.clock_ms() >= not_after_ms {
             self.checks.count("request refused as late");
-        } else if self.blobs.get(key).is_some_and(matches) {
+        } else if self.blobs.get(key).is_some_and(|blob| blob.etag == etag) {
             self.remove(key, true);
         }
     }
 
     pub(super) fn create_foreign(&mut self, key: &ObjectKey) {
         if !self.blobs.contains_key(key) {
-            // Its bytes differ from Quarry's: S3 without versions cannot tell equal objects apart.
+            // Its bytes differ from Quarry's: S3 cannot tell equal objects apart.
             self.create(key, Bytes::MAX, None);
         }
     }
@@ -221,8 +215,8 @@ impl Origin {
 
     fn create(&mut self, key: &ObjectKey, bytes: Bytes, uploaded_as: Option<(Version, u32)>) {
         let serial = self.next_serial();
-        let etag = if self.is_s3() { format!("{bytes:x}") } else { serial.clone() };
-        let blob = Blob { etag, version_id: if self.versioned { serial } else { String::new() }, bytes, uploaded_as };
+        let etag = if self.is_s3() { format!("{bytes:x}") } else { serial };
+        let blob = Blob { etag, bytes, uploaded_as };
         sim::note(format_args!("the origin creates {key}: {blob:?}"));
         let verdict = self.checks.objects().created(key, &blob);
         self.checks.expect(verdict);

@@ -56,7 +56,7 @@ pub(super) async fn run(cluster: Rc<Cluster>, shard: ShardId) {
             spawn_local(move_values(Rc::clone(&cluster), shard, targets));
         }
         if !victims.is_empty() {
-            client.propose(shard, ShardCommand::Evict { victims }).await;
+            client.evict(shard, victims).await;
         }
     }
 }

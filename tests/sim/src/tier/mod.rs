@@ -18,16 +18,11 @@ mod leader;
 mod node;
 mod wear;
 
-use crate::{
-    chaos::FaultProfile,
-    client::{Client, ClientLog},
-    run,
-    world::World,
-};
+use crate::{chaos::FaultProfile, client::ClientLog, run, world::World};
 use client::TierClient;
 use node::DataNode;
 use quarry_encryption::DataKey;
-use quarry_meta_state::{directory::Policy, shard::ShardCommand};
+use quarry_meta_state::directory::Policy;
 use quarry_raft::sim;
 use quarry_wire::{grant::Class, ids::NodeId};
 use std::{cell::RefCell, rc::Rc, sync::Arc};
@@ -79,10 +74,6 @@ pub(crate) async fn scenario(world: &Rc<World>, profile: FaultProfile, log: &Rc<
 async fn start(world: &Rc<World>, log: &Rc<ClientLog>, encrypts: bool) -> Result<Rc<Cluster>, String> {
     let copies = if sim::chance(500) { 1 } else { 2 };
     run::bootstrap_with(world, &DATA_NODES, Policy { least: 1, ..Policy::new(Class::Cache, copies) }).await?;
-    for shard in World::shards() {
-        let enabled = Client::internal(world).propose(shard, ShardCommand::EnableVersion12).await;
-        enabled.ok_or("a shard does not enter state version 12")?;
-    }
     let key = if encrypts { Some(Arc::new(DataKey::generate())) } else { None };
     let nodes = DATA_NODES.map(|id| DataNode::new(NodeId(id), world, key.clone()));
     for node in &nodes {

@@ -123,8 +123,6 @@ pub struct Limits {
     pub job_bytes: u64,
     /// Unresponsive nodes. Their values wait, because every present holder takes part in a move.
     pub avoid: BTreeSet<NodeId>,
-    /// Nodes whose build can send and fetch copies.
-    pub capable: BTreeSet<NodeId>,
     /// Extents that must not receive values.
     pub draining_extents: BTreeSet<ExtentId>,
     /// Size in bytes of each node's largest unlent extent. On these nodes writers borrow memory instead of evicting.
@@ -318,7 +316,7 @@ impl Planner<'_> {
             return None;
         }
         // The source varies, so that a retry can avoid a damaged copy.
-        let source = *group.holders.intersection(&self.limits.capable).max_by_key(|node| self.rank(**node))?;
+        let source = *group.holders.iter().max_by_key(|node| self.rank(**node))?;
         let target = self.target(group)?;
         let nodes: Vec<NodeId> = group.holders.iter().copied().chain([target]).collect();
         let full: BTreeSet<NodeId> = nodes.iter().copied().filter(|node| self.spare_slots(*node, group) == 0).collect();
@@ -360,7 +358,7 @@ impl Planner<'_> {
     /// The best-ranked node with room among those that share the least with the holders' failure domains.
     fn target(&self, group: &Group) -> Option<NodeId> {
         let open = self.memory.open_nodes().map(|(node, _)| node);
-        open.filter(|node| self.limits.capable.contains(node) && !self.limits.avoid.contains(node))
+        open.filter(|node| !self.limits.avoid.contains(node))
             .filter(|node| !group.holders.contains(node))
             .filter(|node| self.spare_slots(*node, group) > 0 || self.can_borrow(*node, group.slot_size))
             .min_by_key(|node| (self.memory.shared_by(*node, group.holders.iter().copied()), Reverse(self.rank(*node))))

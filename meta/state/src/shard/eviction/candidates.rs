@@ -1,8 +1,6 @@
 //! The slabs that can be evicted, and their order.
 //!
-//! Before state version 9, every victim waits for the lease horizon, and the order is least recently used first.
-//!
-//! From then on, slabs whose memory would be free sooner go first. Clients cache descriptors for a lease, so by its
+//! Slabs whose memory would be free sooner go first. Clients cache descriptors for a lease, so by its
 //! last resolve a hot slab would look older than an unread one. The newest slabs of a namespace go last: they have no
 //! lease only because their readers have not come yet.
 //!
@@ -45,7 +43,7 @@ pub(in crate::shard) struct Candidate<'a> {
     pub(in crate::shard) id: Ordinal,
     /// The later of its last lease and its grant.
     pub(in crate::shard) last_used: LogTime,
-    /// How long its memory would stay in quarantine. Zero before state version 9, where it ranks nothing.
+    /// How long its memory would stay in quarantine. Zero if the slabs are ranked by use alone.
     pub(in crate::shard) wait: Duration,
     /// Whether it is among the newest of its namespace.
     pub(in crate::shard) is_new: bool,
@@ -88,7 +86,7 @@ impl SlabView<'_> {
         candidates
     }
 
-    /// The evictable slabs of `windows`, in the order of state version 9. Those that are free within `soon` rank by age
+    /// The evictable slabs of `windows`, in the order of eviction. Those that are free within `soon` rank by age
     /// alone.
     pub(super) fn candidates_by_wait(
         &self,

@@ -1,6 +1,6 @@
 //! Eviction of whole slabs. An evicted durable value stays in its journals.
 //!
-//! The leader proposes victims ([`Shard::victims`]) and apply validates each one: it must have an ended
+//! The leader proposes victims ([`Shard::cold_victims`]) and apply validates each one: it must have an ended
 //! grant, no pinned value and at least one copy. Its values are removed immediately and its slots are quarantined
 //! past the lease horizon, or past the slab's own leases (`cold.rs`), which keeps *Leases hold*.
 //! Adjacent slots form one span, so the freed ranges are large (*Fresh space*). Outcomes are retained

@@ -1,4 +1,4 @@
-//! Victim selection from state version 9 on: how much memory stays free, given the rate of grants.
+//! Victim selection: how much memory stays free, given the rate of grants.
 //!
 //! Only memory that is free within the evictor's reaction counts as headroom. Cold slabs supply it at once, so a few
 //! percent suffice and the watermarks follow the rate. Slabs under a lease are evicted only if the cold ones would run
@@ -16,10 +16,7 @@ use super::{
     demand::demand,
     victims::{EvictionPlanner, HEADROOM_SLOTS, part, victims_among},
 };
-use crate::{
-    Feature,
-    shard::{Need, Shard, Victim, Watermarks, memory::space::AFTER_QUARANTINE},
-};
+use crate::shard::{Need, Shard, Victim, Watermarks, memory::space::AFTER_QUARANTINE};
 use quarry_wire::{
     ids::{ExtentId, NamespaceId, NodeId, Ordinal},
     units::{LogTime, millis},
@@ -137,7 +134,7 @@ impl<'a> Plan<'a> {
 
     /// The low and the high watermark of `target` on a node, in bytes.
     fn watermarks(&self, target: Target, supply: &Supply) -> [u64; 2] {
-        let paced = watermarks_of(self.planner.follows_rate, supply.lent, self.most, supply.pace);
+        let paced = watermarks_of(supply.lent, self.most, supply.pace);
         [(paced.low, self.most.low), (paced.high, self.most.high)].map(|(paced, most)| {
             let for_rate = if target.is_paced { part(supply.lent, paced) + supply.pace.unmet_bytes } else { 0 };
             for_rate.max(target.bytes).min(part(supply.lent, most))
@@ -252,11 +249,11 @@ impl<'a> Plan<'a> {
 }
 
 impl Shard {
-    /// The watermarks in effect. From state version 9 on, the default watermarks are upper bounds and follow the rate
-    /// of grants. Other watermarks are an operator's choice and stay as they are.
+    /// The watermarks in effect. The default watermarks are upper bounds and follow the rate of grants.
+    /// Other watermarks are an operator's choice and stay as they are.
     #[must_use]
     pub fn watermarks_at(&self, configured: Watermarks, pace: Pace) -> Watermarks {
-        watermarks_of(self.supports(Feature::ColdEviction), self.memory.lent_bytes(), configured, pace)
+        watermarks_of(self.memory.lent_bytes(), configured, pace)
     }
 
     /// The slabs to evict by [`crate::shard::Version9Command::Evict`], in order. Memory in `draining` extents is of no use to
@@ -279,8 +276,8 @@ impl Shard {
 }
 
 /// The watermarks for `memory` bytes under the load `pace`.
-fn watermarks_of(follows_rate: bool, memory: u64, configured: Watermarks, pace: Pace) -> Watermarks {
-    if !follows_rate || configured != Watermarks::default() {
+fn watermarks_of(memory: u64, configured: Watermarks, pace: Pace) -> Watermarks {
+    if configured != Watermarks::default() {
         return configured;
     }
     let low = pace.share_in(LEAD, memory).clamp(configured.low / FALL_DIVISOR, configured.low);

@@ -3,16 +3,15 @@
 //!
 //! `candidates.rs` orders the slabs.
 //!
-//! - A node below its low watermark evicts up to its high watermark. From state version 9 on, `headroom.rs` does that.
+//! - A node below its low watermark evicts up to its high watermark. `headroom.rs` does that.
 //! - A namespace at its quota evicts its own slabs.
 //! - An allocation that failed from fragmentation clears the contiguous range with the least recently used slabs.
 //!
-//! Quarantined memory counts as free, so one shortage never causes two evictions. Granted but unused memory also
-//! counts, up to the planner's limit (`unused.rs`).
+//! Quarantined memory counts as free, so one shortage never causes two evictions. Within a quota, granted but unused
+//! memory also counts, up to the planner's limit (`unused.rs`).
 
 use super::{ages::Scope, candidates::Candidate, view::SlabView};
 use crate::{
-    Feature,
     directory::Namespace,
     ids::extents_of,
     lending::{DONOR_DIVISOR, SHORT_DIVISOR},
@@ -20,7 +19,7 @@ use crate::{
         Shard,
         memory::{
             holdings::Memory,
-            space::{AFTER_QUARANTINE, Ranges},
+            space::Ranges,
             unused::{Unused, headroom},
         },
         policies::{Policies, QuotaLeft},
@@ -108,8 +107,6 @@ pub struct Room {
     pub free: u64,
     /// Bytes in quarantine.
     pub quarantined: u64,
-    /// Free or quarantined bytes in ranges that fit [`Need::wanted`]; 0 if that is unset.
-    pub contiguous: u64,
 }
 
 impl Room {
@@ -129,7 +126,7 @@ pub struct Victim {
     pub grant: GrantId,
     /// The later of the slab's last lease and its grant.
     pub last_used: LogTime,
-    /// How long its memory will stay in quarantine. Zero before state version 9, where the horizon decides.
+    /// How long its memory will stay in quarantine.
     pub wait: Duration,
     /// Slot count across all holders, which measures the cost of applying the eviction.
     pub slots: u32,
@@ -142,13 +139,6 @@ impl Shard {
     #[must_use]
     pub fn room(&self) -> BTreeMap<NodeId, Room> {
         self.memory.room()
-    }
-
-    /// The slabs to evict before state version 9, in order. `leased` returns a slab's last lease time as known to the
-    /// leader. Scans all slabs unless there is enough space.
-    #[must_use]
-    pub fn victims(&self, need: Need<'_>, leased: impl Fn(Ordinal) -> LogTime) -> Vec<Victim> {
-        EvictionPlanner::new(self).victims(need, leased)
     }
 
     /// The least recently used extent of `node` that eviction can empty for another shard, and its slabs. `None` if
@@ -182,8 +172,6 @@ pub(super) struct EvictionPlanner<'a> {
     unused: &'a Unused,
     /// Whether the shard has a writer, or is the cluster's only shard.
     keeps_headroom: bool,
-    /// Whether the state version lets the watermarks follow the rate of grants.
-    pub(super) follows_rate: bool,
 }
 
 impl<'a> EvictionPlanner<'a> {
@@ -195,64 +183,6 @@ impl<'a> EvictionPlanner<'a> {
             namespaces: &shard.namespaces,
             unused: &shard.unused,
             keeps_headroom: shard.settings.shards == 1 || shard.is_written(),
-            follows_rate: shard.supports(Feature::ColdEviction),
-        }
-    }
-
-    /// Implements [`Shard::victims`].
-    fn victims(&self, need: Need<'_>, leased: impl Fn(Ordinal) -> LogTime) -> Vec<Victim> {
-        let watermarks = self.watermarks_now(&need);
-        let Need { shortages, wanted, .. } = need;
-        let mut rooms = self.memory.room();
-        if let Some(wanted) = wanted {
-            self.count_contiguous(wanted, &mut rooms);
-        }
-        let enough = wanted.map_or(0, |size| u64::from(size.0).saturating_mul(HEADROOM_SLOTS));
-        let unused: BTreeMap<NodeId, u64> = rooms.keys().map(|node| (*node, self.unused.of_node(*node))).collect();
-        let is_short = |node: &NodeId, room: &Room, watermark: u16| {
-            headroom(room.free, unused[node]) + room.quarantined < room.part(watermark)
-                || room.contiguous < room.part(watermark).min(enough)
-        };
-        let low = rooms
-            .iter()
-            .filter(|(node, room)| is_short(node, room, watermarks.low) && self.needs_headroom(**node, &need));
-        let mut short: BTreeSet<NodeId> = low.map(|(node, _)| *node).collect();
-        let near_quota = self.near_quota(&need);
-        if short.is_empty() && shortages.is_empty() && near_quota.is_empty() {
-            return Vec::new();
-        }
-        let candidates = self.view.candidates_by_use(self.view.slabs.values().map(|slab| &**slab), leased);
-        let (mut chosen, _) = self.victims_for_shortages(&need, &near_quota, &candidates);
-        let credit = |rooms: &mut BTreeMap<NodeId, Room>, candidate: &Candidate<'_>| {
-            for (node, bytes) in candidate.on_nodes() {
-                if let Some(room) = rooms.get_mut(&node) {
-                    room.quarantined += bytes;
-                    room.contiguous += bytes;
-                }
-            }
-        };
-        for candidate in candidates.iter().filter(|candidate| chosen.contains(&candidate.id)) {
-            credit(&mut rooms, candidate);
-        }
-        for candidate in &candidates {
-            short.retain(|node| is_short(node, &rooms[node], watermarks.high));
-            if short.is_empty() {
-                break;
-            }
-            if candidate.on_nodes().any(|(node, _)| short.contains(&node)) && chosen.insert(candidate.id) {
-                credit(&mut rooms, candidate);
-            }
-        }
-        victims_among(&candidates, &chosen)
-    }
-
-    /// Adds to each node the bytes of the whole slots of `slot_size` that will fit after quarantine.
-    fn count_contiguous(&self, slot_size: SlotSize, rooms: &mut BTreeMap<NodeId, Room>) {
-        let slot = u64::from(slot_size.0).max(1);
-        let none = BTreeSet::new();
-        for (node, room) in rooms {
-            room.contiguous += self.memory.slot_bytes_now(*node, slot, &none, u64::MAX);
-            room.contiguous += self.memory.slot_bytes_gained(*node, slot, &none, AFTER_QUARANTINE);
         }
     }
 

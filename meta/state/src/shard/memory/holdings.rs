@@ -81,7 +81,7 @@ impl Memory {
 
     /// The shard's space on each live node.
     pub(in crate::shard) fn room(&self) -> BTreeMap<NodeId, Room> {
-        let room = |Totals { lent, free, quarantined, .. }| Room { lent, free, quarantined, contiguous: 0 };
+        let room = |Totals { lent, free, quarantined, .. }| Room { lent, free, quarantined };
         self.index.nodes().filter(|(_, it)| it.totals.extents > 0).map(|(node, it)| (node, room(it.totals))).collect()
     }
 

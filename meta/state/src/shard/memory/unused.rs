@@ -1,7 +1,7 @@
 //! Counts the granted bytes that hold no value yet, per node and per namespace.
 //!
 //! Writers soon fill or release these bytes. The planner therefore shrinks new slabs while many are outstanding
-//! ([`slab_bytes_max`]), and eviction counts them as headroom ([`headroom`]).
+//! ([`slab_bytes_max`]), and eviction counts them as headroom within a quota ([`headroom`]).
 
 use crate::{
     cow_arc::CowArc,

@@ -7,7 +7,7 @@
 //!
 //! A *commit* here is the request that makes an upload visible in the origin.
 
-use super::{Detail, ObjectCommand, ObjectRecord, OriginRequest, OriginRules, UploadEnd};
+use super::{Detail, ObjectCommand, ObjectRecord, OriginRules, UploadEnd};
 use quarry_wire::{
     ids::WriterId,
     object::UploadState,
@@ -36,8 +36,6 @@ pub struct Seen {
 pub struct SeenObject {
     /// Its ETag.
     pub etag: String,
-    /// Its S3 version ID; empty if it has none.
-    pub version_id: String,
     /// Its length in bytes.
     pub length: u64,
     /// The version and checksum in its metadata, if Quarry uploaded it.
@@ -62,8 +60,8 @@ pub fn foreign_version(etag: &str) -> Version {
 pub enum NextStep {
     /// Go on with the upload. If the HEAD found an object, it is an earlier version, which the commit replaces.
     Upload,
-    /// Delete the object that the HEAD found, under a lease for this request. Then start again.
-    Delete(OriginRequest),
+    /// Delete the object that the HEAD found, under a lease. Then start again.
+    Delete,
     /// Propose this command, which ends the attempt.
     Propose(ObjectCommand),
 }
@@ -76,11 +74,7 @@ impl ObjectRecord {
         let is_earlier = |found: &SeenObject| found.uploaded_as.is_some_and(|(version, _)| self.inherits(version));
         match (&self.manifest, &seen.object) {
             // The origin still has the version that this tombstone deletes, or an earlier one.
-            (None, Some(found)) if found.version() == self.id.version || is_earlier(found) => {
-                // A bucket with suspended versioning gives every new object the ID "null".
-                let has_version_id = !matches!(found.version_id.as_str(), "" | "null");
-                NextStep::Delete(if has_version_id { OriginRequest::DeleteVersion } else { OriginRequest::Delete })
-            }
+            (None, Some(found)) if found.version() == self.id.version || is_earlier(found) => NextStep::Delete,
             (Some(own), Some(found))
                 if found.uploaded_as == Some((self.id.version, own.checksum)) && found.length == own.length =>
             {

@@ -48,7 +48,7 @@ pub enum OriginRequest {
     },
     /// A delete on condition of an ETag.
     Delete,
-    /// A delete that names an S3 version ID. Only data nodes of older releases report one.
+    /// A delete that names an S3 version ID. Only stored leases and entries have it.
     DeleteVersion,
 }
 

@@ -3,17 +3,13 @@
 use super::fixture::Cluster;
 use quarry_meta_state::{
     directory::{Labels, Standing},
-    shard::{
-        ShardCommand, Version9Command,
-        durable::{BalanceLimits, JournalUse, MovedPages, PlannedRepair, Report, Verdict},
-    },
+    shard::durable::{BalanceLimits, JournalUse, MovedPages, PlannedRepair, Report, Verdict},
 };
 use quarry_wire::{ids::NodeId, page::Page};
 
-/// A cluster of state version 9 whose first two nodes hold `values` values.
+/// A cluster whose first two nodes hold `values` values.
 fn filled(nodes: u64, values: u64) -> Cluster {
     let mut cluster = Cluster::new(nodes, 2);
-    cluster.apply(ShardCommand::Version9(Version9Command::Enable));
     for number in 0..values {
         cluster.put(&format!("{number:02}"), 1, &[1, 2]);
     }
@@ -74,14 +70,7 @@ fn nothing_moves_between_journals_that_are_half_empty_or_if_it_would_reverse_the
 }
 
 #[test]
-fn nothing_moves_before_state_version_9_or_to_a_node_that_is_drained_or_recovering() {
-    let mut old = Cluster::new(3, 2);
-    old.put("00", 1, &[1, 2]);
-    old.put("01", 1, &[1, 2]);
-    assert_eq!(plan(&old, &[2, 2, 9]), []);
-    old.apply(ShardCommand::Version9(Version9Command::Enable));
-    assert_ne!(plan(&old, &[2, 2, 9]), []);
-
+fn nothing_moves_to_a_node_that_is_drained_or_recovering() {
     let mut cluster = filled(4, 4);
     cluster.set_standing(3, Standing::Draining, Labels::default());
     cluster.restart(4);

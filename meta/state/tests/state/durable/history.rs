@@ -6,7 +6,7 @@ use quarry_meta_state::{
     Shard,
     directory::{FeedChange, Namespace, Policy},
     shard::{
-        ShardCommand, Version9Command,
+        ShardCommand,
         durable::{BRANCHES_MAX, HistoryCommand, OrphanDecision, Testimony, Verdict, WrittenTo},
     },
 };
@@ -17,9 +17,8 @@ use quarry_wire::{
 };
 
 impl Cluster {
-    /// Begins a leader's term, in state version 9.
+    /// Begins a leader's term.
     pub(super) fn elect(&mut self, term: u64) {
-        self.apply(ShardCommand::Version9(Version9Command::Enable));
         self.apply(ShardCommand::History(HistoryCommand::Begin { id: term.wrapping_mul(0x9e37_79b9_7f4a_7c15) }));
     }
 

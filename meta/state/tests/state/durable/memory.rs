@@ -1,7 +1,7 @@
 //! Memory as a cache of the journals: eviction, loads, moves, pins and damage.
 
 use super::fixture::{BULK, Cluster, PLAIN, SLOT_BYTES, node_set};
-use crate::bench::{META, SPACE, entry, key, version};
+use crate::bench::{META, SPACE, entry, evict_leased, key, version};
 use quarry_meta_state::shard::{
     CommitRefusal, Committed, Mode, PinMiss, ShardCommand,
     durable::{Availability, LoadLimits, Verdict},
@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 fn an_evicted_value_still_exists() {
     let mut cluster = Cluster::new(2, 2);
     let page = cluster.put("a", 1, &[1, 2]);
-    cluster.apply(ShardCommand::Evict { victims: vec![page.name.grant] });
+    cluster.apply(evict_leased(vec![page.name.grant]));
     assert_eq!((cluster.locate("a").resident, cluster.holders("a")), (vec![], vec![1, 2]));
     assert_eq!((cluster.shard.values(), cluster.shard.list(SPACE, b"a", None).count()), (1, 1));
     let grant = cluster.grant_on(&[1, 2], 1, PLAIN).unwrap();

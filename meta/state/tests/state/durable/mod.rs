@@ -2,7 +2,7 @@
 
 mod balance;
 mod encoding;
-mod fixture;
+pub(crate) mod fixture;
 mod history;
 mod memory;
 mod orphans;

@@ -31,20 +31,20 @@ use std::{
     time::Duration,
 };
 
-pub(super) const NODES: [u64; 3] = [1, 2, 3];
-pub(super) const BULK: Terms = Terms { copies: None, hold: None, bulk: true };
+pub(crate) const NODES: [u64; 3] = [1, 2, 3];
+pub(crate) const BULK: Terms = Terms { copies: None, hold: None, bulk: true };
 /// The length of an object that [`Store::put`] writes, and the bytes of its page's slot.
-pub(super) const LENGTH: u64 = 1_000;
-pub(super) const PAGE_SLOT: u64 = 1_216;
+pub(crate) const LENGTH: u64 = 1_000;
+pub(crate) const PAGE_SLOT: u64 = 1_216;
 const REGION_BYTES: u64 = 1 << 30;
-const POLICY: Policy = Policy::new(Class::Durable, 2);
+pub(crate) const POLICY: Policy = Policy::new(Class::Durable, 2);
 
-pub(super) struct Store {
+pub(crate) struct Store {
     bench: Bench,
     policy: Policy,
     reports: u64,
     /// Whether each command is followed by the invariant checks and a snapshot round trip.
-    pub(super) checked: bool,
+    pub(crate) checked: bool,
 }
 
 impl Deref for Store {
@@ -60,11 +60,11 @@ impl DerefMut for Store {
     }
 }
 
-pub(super) fn id(name: &str, clock: u64) -> ObjectId {
+pub(crate) fn id(name: &str, clock: u64) -> ObjectId {
     ObjectId { namespace: SPACE, key: ObjectKey::new(name).unwrap(), version: version(clock) }
 }
 
-pub(super) fn terms(upload: UploadMode, hold_ms: Option<u64>) -> ObjectTerms {
+pub(crate) fn terms(upload: UploadMode, hold_ms: Option<u64>) -> ObjectTerms {
     ObjectTerms { upload, hold: hold_ms.map(Duration::from_millis), copies: None, content_type: "text/plain".into() }
 }
 
@@ -73,65 +73,65 @@ fn page_crc(number: u32) -> u32 {
 }
 
 /// The checksum of the pages that [`Store::write`] commits.
-pub(super) fn checksum(length: u64) -> u32 {
+pub(crate) fn checksum(length: u64) -> u32 {
     let layout = Layout::new(length).unwrap();
     let append = |sum: Checksum, page| sum.append(page_crc(page), layout.page(page).end - layout.page(page).start);
     (0..layout.pages()).fold(Checksum::default(), append).0
 }
 
 /// Requests end after 60 s, and clocks differ by up to 30 minutes.
-pub(super) const fn rules(kind: OriginKind) -> OriginRules {
+pub(crate) const fn rules(kind: OriginKind) -> OriginRules {
     OriginRules { kind, request_ttl: Duration::from_secs(60), clock_margin: Duration::from_secs(1_800) }
 }
 
 /// What an origin stores after the upload of an object from [`Store::put`].
-pub(super) fn uploaded(id: &ObjectId) -> SeenObject {
+pub(crate) fn uploaded(id: &ObjectId) -> SeenObject {
     let uploaded_as = Some((id.version, checksum(LENGTH)));
-    SeenObject { etag: "e1".into(), version_id: String::new(), length: LENGTH, uploaded_as }
+    SeenObject { etag: "e1".into(), length: LENGTH, uploaded_as }
 }
 
-pub(super) fn pending(ms: u64) -> UploadEnd {
+pub(crate) fn pending(ms: u64) -> UploadEnd {
     UploadEnd::Pending { after: Duration::from_millis(ms), detail: Detail::new("503") }
 }
 
-pub(super) fn failed(ms: u64) -> UploadEnd {
+pub(crate) fn failed(ms: u64) -> UploadEnd {
     UploadEnd::Failed { after: Duration::from_millis(ms), detail: Detail::new("403") }
 }
 
-pub(super) fn unrecoverable() -> UploadEnd {
+pub(crate) fn unrecoverable() -> UploadEnd {
     UploadEnd::Unrecoverable { after: Duration::from_secs(60), detail: Detail::new("a part is missing") }
 }
 
-pub(super) fn digests(byte: u8) -> Digests {
+pub(crate) fn digests(byte: u8) -> Digests {
     Digests::new().with(DigestKind::Md5, &[byte; 16])
 }
 
-pub(super) fn found() -> UploadEnd {
+pub(crate) fn found() -> UploadEnd {
     UploadEnd::Uploaded { etag: "e1".into() }
 }
 
-pub(super) fn names<'a>(records: impl Iterator<Item = &'a Arc<ObjectRecord>>) -> Vec<&'a str> {
+pub(crate) fn names<'a>(records: impl Iterator<Item = &'a Arc<ObjectRecord>>) -> Vec<&'a str> {
     records.map(|record| record.id.key.as_str()).collect()
 }
 
 impl Store {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self::with(POLICY, 1)
     }
 
-    pub(super) fn with_quota(bytes: u64) -> Self {
+    pub(crate) fn with_quota(bytes: u64) -> Self {
         Self::with(Policy { quota_bytes: Some(bytes), ..POLICY }, 1)
     }
 
-    pub(super) fn with(policy: Policy, shards: u32) -> Self {
-        let mut store = Self::before_objects(policy, shards);
+    pub(crate) fn with(policy: Policy, shards: u32) -> Self {
+        let mut store = Self::before_objects(Bench::with(0, policy, shards), policy);
         store.run(ObjectCommand::Enable { namespace: SPACE }).unwrap();
         store
     }
 
-    /// A shard of version 7.
-    pub(super) fn before_objects(policy: Policy, shards: u32) -> Self {
-        let mut store = Self { bench: Bench::with(0, policy, shards), policy, reports: 0, checked: true };
+    /// Adds the nodes to `bench`, whose namespace holds no objects yet.
+    pub(crate) fn before_objects(bench: Bench, policy: Policy) -> Self {
+        let mut store = Self { bench, policy, reports: 0, checked: true };
         store.register_nodes();
         for node in NODES {
             store.inventory(node, Vec::new());
@@ -140,7 +140,7 @@ impl Store {
     }
 
     /// Starts the next generation from `backup`. All nodes register, but none has begun its inventory.
-    pub(super) fn restore(&mut self, backup: Shard) {
+    pub(crate) fn restore(&mut self, backup: Shard) {
         let generation = Generation(self.shard.generation().0 + 1);
         (self.at, self.shard) = (self.at.max(backup.log_time().0), backup);
         let namespace = Namespace { id: SPACE, name: "saved".into(), policy: self.policy };
@@ -158,7 +158,7 @@ impl Store {
     }
 
     /// Restarts a node, or declares it dead.
-    pub(super) fn raise_incarnation(&mut self, node: u64, up: bool) {
+    pub(crate) fn raise_incarnation(&mut self, node: u64, up: bool) {
         let (generation, region) = (self.shard.generation(), region(node));
         let number = self.shard.region(region).map_or(0, |old| old.incarnation.0.number) + 1;
         let state = RegionState { region, incarnation: Incarnation::new(generation, number), bytes: REGION_BYTES, up };
@@ -174,7 +174,7 @@ impl Store {
     }
 
     /// The pages that the catalog lists on `node`.
-    pub(super) fn journal(&self, node: u64) -> Vec<Page> {
+    pub(crate) fn journal(&self, node: u64) -> Vec<Page> {
         let page = |key: &Key| {
             let value = self.shard.locate(SPACE, key, &BTreeSet::new())?;
             let copy = value.journaled.into_iter().find(|copy| copy.node == NodeId(node))?;
@@ -184,7 +184,7 @@ impl Store {
     }
 
     /// Runs an inventory, in which `node` loses all pages but these.
-    pub(super) fn inventory(&mut self, node: u64, offered: Vec<Page>) -> Vec<Verdict> {
+    pub(crate) fn inventory(&mut self, node: u64, offered: Vec<Page>) -> Vec<Verdict> {
         self.report(node, InventoryStep::Begin, Vec::new());
         self.report(node, InventoryStep::End, offered)
     }
@@ -206,7 +206,7 @@ impl Store {
         }
     }
 
-    pub(super) fn apply(&mut self, command: ShardCommand) -> ShardOutcome {
+    pub(crate) fn apply(&mut self, command: ShardCommand) -> ShardOutcome {
         if !self.checked {
             return self.bench.shard.apply(LogTime(self.bench.at), command);
         }
@@ -215,17 +215,17 @@ impl Store {
         outcome
     }
 
-    pub(super) fn run(&mut self, command: ObjectCommand) -> ObjectResult {
+    pub(crate) fn run(&mut self, command: ObjectCommand) -> ObjectResult {
         self.apply(command.into()).into_object().unwrap()
     }
 
-    pub(super) fn open(&mut self, id: &ObjectId, terms: ObjectTerms) -> Result<(), ObjectRefusal> {
+    pub(crate) fn open(&mut self, id: &ObjectId, terms: ObjectTerms) -> Result<(), ObjectRefusal> {
         let request = self.request();
         self.run(ObjectCommand::Open { request, object: id.clone(), terms }).map(drop)
     }
 
     /// Commits a value under a grant of its own, on two nodes.
-    pub(super) fn commit_value(
+    pub(crate) fn commit_value(
         &mut self,
         entry: CommitEntry,
         nodes: [u64; 2],
@@ -242,7 +242,7 @@ impl Store {
         Ok(outcomes[0])
     }
 
-    pub(super) fn page_entry(id: &ObjectId, number: u32, payload_bytes: u64) -> CommitEntry {
+    pub(crate) fn page_entry(id: &ObjectId, number: u32, payload_bytes: u64) -> CommitEntry {
         CommitEntry {
             slot: SlotIndex(0),
             key: id.key.page(id.version, number).to_key(),
@@ -255,24 +255,24 @@ impl Store {
     }
 
     /// Commits one page on nodes 1 and 2.
-    pub(super) fn write(&mut self, id: &ObjectId, number: u32, bytes: u64) -> CommitOutcome {
+    pub(crate) fn write(&mut self, id: &ObjectId, number: u32, bytes: u64) -> CommitOutcome {
         self.commit_value(Self::page_entry(id, number, bytes), [1, 2], BULK).unwrap()
     }
 
-    pub(super) fn publish(&mut self, id: &ObjectId, length: u64) -> Result<Arc<ObjectRecord>, ObjectRefusal> {
+    pub(crate) fn publish(&mut self, id: &ObjectId, length: u64) -> Result<Arc<ObjectRecord>, ObjectRefusal> {
         match self.run(ObjectCommand::Publish { object: id.clone(), length, checksum: checksum(length) })? {
             ObjectOutcome::Published(record) => Ok(record),
             other => panic!("{other:?}"),
         }
     }
 
-    /// Like `publish` of one page, in state version 10.
-    pub(super) fn publish_with(&mut self, id: &ObjectId, digests: Digests) -> ObjectResult {
+    /// Like `publish` of one page, with digests.
+    pub(crate) fn publish_with(&mut self, id: &ObjectId, digests: Digests) -> ObjectResult {
         self.run(ObjectCommand::PublishWith { object: id.clone(), length: LENGTH, checksum: checksum(LENGTH), digests })
     }
 
     /// Publishes an object of one page.
-    pub(super) fn put(&mut self, name: &str, clock: u64, upload: UploadMode, hold_ms: Option<u64>) -> ObjectId {
+    pub(crate) fn put(&mut self, name: &str, clock: u64, upload: UploadMode, hold_ms: Option<u64>) -> ObjectId {
         let id = id(name, clock);
         self.open(&id, terms(upload, hold_ms)).unwrap();
         assert_eq!(self.write(&id, 0, LENGTH), Ok(Committed::Applied));
@@ -281,21 +281,21 @@ impl Store {
     }
 
     /// Publishes an object without a hold and begins its upload "u1".
-    pub(super) fn put_uploading(&mut self, name: &str, clock: u64) -> ObjectId {
+    pub(crate) fn put_uploading(&mut self, name: &str, clock: u64) -> ObjectId {
         let id = self.put(name, clock, UploadMode::Auto, None);
         self.begin(&id, "u1").unwrap();
         id
     }
 
-    pub(super) fn begin(&mut self, id: &ObjectId, upload_id: &str) -> Result<(), ObjectRefusal> {
+    pub(crate) fn begin(&mut self, id: &ObjectId, upload_id: &str) -> Result<(), ObjectRefusal> {
         self.run(ObjectCommand::BeginUpload { object: id.clone(), upload_id: upload_id.into() }).map(drop)
     }
 
-    pub(super) fn end(&mut self, id: &ObjectId, end: UploadEnd) -> Result<(), ObjectRefusal> {
+    pub(crate) fn end(&mut self, id: &ObjectId, end: UploadEnd) -> Result<(), ObjectRefusal> {
         self.run(ObjectCommand::EndUpload { object: id.clone(), end }).map(drop)
     }
 
-    pub(super) fn lease(&mut self, id: &ObjectId, request: OriginRequest, ms: u64) -> Result<LeaseId, ObjectRefusal> {
+    pub(crate) fn lease(&mut self, id: &ObjectId, request: OriginRequest, ms: u64) -> Result<LeaseId, ObjectRefusal> {
         match self.run(ObjectCommand::TakeLease { object: id.clone(), request, not_after_ms: ms })? {
             ObjectOutcome::Leased(lease) => Ok(lease),
             other => panic!("{other:?}"),
@@ -303,23 +303,23 @@ impl Store {
     }
 
     /// Takes a lease for a commit of the upload "u1".
-    pub(super) fn lease_commit(&mut self, id: &ObjectId, ms: u64) -> Result<LeaseId, ObjectRefusal> {
+    pub(crate) fn lease_commit(&mut self, id: &ObjectId, ms: u64) -> Result<LeaseId, ObjectRefusal> {
         self.lease(id, OriginRequest::Commit { upload_id: "u1".into() }, ms)
     }
 
-    pub(super) fn give_back(&mut self, id: &ObjectId, lease: LeaseId) {
+    pub(crate) fn give_back(&mut self, id: &ObjectId, lease: LeaseId) {
         self.run(ObjectCommand::ReturnLease { object: id.clone(), lease }).unwrap();
     }
 
-    pub(super) fn persist(&mut self, id: &ObjectId) {
+    pub(crate) fn persist(&mut self, id: &ObjectId) {
         self.run(ObjectCommand::Persist(vec![id.clone()])).unwrap();
     }
 
-    pub(super) fn evict(&mut self, id: &ObjectId) {
+    pub(crate) fn evict(&mut self, id: &ObjectId) {
         self.run(ObjectCommand::Evict(vec![id.clone()])).unwrap();
     }
 
-    pub(super) fn remove(&mut self, id: &ObjectId) -> Option<Version> {
+    pub(crate) fn remove(&mut self, id: &ObjectId) -> Option<Version> {
         let request = self.request();
         match self.run(ObjectCommand::Delete { request, namespace: SPACE, keys: vec![id.key.clone()] }) {
             Ok(ObjectOutcome::Deleted(versions)) => versions[0],
@@ -328,7 +328,7 @@ impl Store {
     }
 
     /// The leader's decision after a HEAD that is dated `origin_ms`.
-    pub(super) fn judge(
+    pub(crate) fn judge(
         &self,
         id: &ObjectId,
         kind: OriginKind,
@@ -339,34 +339,34 @@ impl Store {
     }
 
     /// Applies the decision after a HEAD, which must be a command.
-    pub(super) fn head(&mut self, id: &ObjectId, kind: OriginKind, origin_ms: u64, object: Option<SeenObject>) {
+    pub(crate) fn head(&mut self, id: &ObjectId, kind: OriginKind, origin_ms: u64, object: Option<SeenObject>) {
         let NextStep::Propose(command) = self.judge(id, kind, origin_ms, object) else { panic!("not a command") };
         self.run(command).unwrap();
     }
 
     /// Whether an empty HEAD that is dated `origin_ms` would end the leader's work for the object.
-    pub(super) fn settles(&self, id: &ObjectId, kind: OriginKind, origin_ms: u64) -> bool {
+    pub(crate) fn settles(&self, id: &ObjectId, kind: OriginKind, origin_ms: u64) -> bool {
         matches!(self.judge(id, kind, origin_ms, None), NextStep::Propose(ObjectCommand::Settle { .. }))
     }
 
-    pub(super) fn record(&self, id: &ObjectId) -> Arc<ObjectRecord> {
+    pub(crate) fn record(&self, id: &ObjectId) -> Arc<ObjectRecord> {
         Arc::clone(self.shard.object_version(id).unwrap())
     }
 
-    pub(super) fn exists(&self, id: &ObjectId) -> bool {
+    pub(crate) fn exists(&self, id: &ObjectId) -> bool {
         self.shard.object_version(id).is_some()
     }
 
-    pub(super) fn state(&self, id: &ObjectId) -> UploadState {
+    pub(crate) fn state(&self, id: &ObjectId) -> UploadState {
         self.record(id).state().unwrap()
     }
 
     /// The number of pages in the catalog.
-    pub(super) fn pages(&self) -> u64 {
+    pub(crate) fn pages(&self) -> u64 {
         self.shard.census().values
     }
 
-    pub(super) fn unuploaded(&self) -> [u64; 3] {
+    pub(crate) fn unuploaded(&self) -> [u64; 3] {
         NODES.map(|node| self.shard.unuploaded_bytes(NodeId(node)))
     }
 }

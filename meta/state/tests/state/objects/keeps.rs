@@ -6,8 +6,7 @@ use super::{
 };
 use crate::bench::SPACE;
 use quarry_meta_state::{
-    Directory, Entry, Shard, StateVersion,
-    directory::DirectoryCommand,
+    Entry, Shard,
     shard::{
         ShardCommand,
         objects::{Condition, Detail, Keeper, NamedStatus, ObjectCommand, ObjectId, UploadEnd},
@@ -23,16 +22,10 @@ use quarry_wire::{
     units::LogTime,
 };
 
-const HOLD: u64 = 1_000;
-
-fn version_11() -> Store {
-    let mut store = Store::new();
-    store.apply(ShardCommand::EnableVersion11);
-    store
-}
+pub(crate) const HOLD: u64 = 1_000;
 
 impl Store {
-    fn put_marker(&mut self, name: &str, upload: UploadMode) -> ObjectId {
+    pub(crate) fn put_marker(&mut self, name: &str, upload: UploadMode) -> ObjectId {
         let marker = id(name, 1);
         self.open_marker(&marker, terms(upload, Some(HOLD)), 1).unwrap();
         self.name(&marker, 0, &[named(&id("part", 1))]).unwrap();
@@ -51,7 +44,7 @@ impl Store {
 
 #[test]
 fn a_part_outlives_its_hold_until_its_last_keeper_is_released_also_through_a_restore() {
-    let mut store = version_11();
+    let mut store = Store::new();
     let [part, other] = ["part", "other"].map(|name| store.put(name, 1, Auto, Some(HOLD)));
     let markers = ["first", "second"].map(|name| store.put_marker(name, Auto));
     let keepers = markers.each_ref().map(|marker| store.keep(marker, &part));
@@ -73,7 +66,7 @@ fn a_part_outlives_its_hold_until_its_last_keeper_is_released_also_through_a_res
 
 #[test]
 fn a_keeper_ends_when_its_marker_is_uploaded_in_conflict_unrecoverable_deleted_or_replaced() {
-    let mut store = version_11();
+    let mut store = Store::new();
     let markers = ["a", "b", "c", "d", "e"].map(|name| store.put_marker(name, Auto));
     store.wait(HOLD);
     store.end(&markers[0], found()).unwrap();
@@ -88,7 +81,7 @@ fn a_keeper_ends_when_its_marker_is_uploaded_in_conflict_unrecoverable_deleted_o
 
 #[test]
 fn a_late_release_spares_the_parts_of_a_marker_that_is_due_again() {
-    let mut store = version_11();
+    let mut store = Store::new();
     let (part, marker) = (store.put("part", 1, Manual, Some(HOLD)), store.put_marker("marker", Manual));
     assert_eq!(store.shard.keeper_of(&marker), None);
     store.persist(&marker);
@@ -104,7 +97,7 @@ fn a_late_release_spares_the_parts_of_a_marker_that_is_due_again() {
 
 #[test]
 fn only_a_part_whose_bytes_are_gone_counts_as_expired() {
-    let mut store = version_11();
+    let mut store = Store::new();
     let parts = [("uploaded", Auto), ("manual", Manual), ("never", Never)]
         .map(|(name, upload)| store.put(name, 1, upload, Some(HOLD)));
     store.end(&parts[0], found()).unwrap();
@@ -113,29 +106,6 @@ fn only_a_part_whose_bytes_are_gone_counts_as_expired() {
         parts.each_ref().map(|it| store.shard.first_expired(SPACE, &[named(it)], missing_counts).is_some())
     };
     assert_eq!([false, true].map(expired), [[false, true, false], [false, true, true]]);
-}
-
-#[test]
-fn a_due_marker_expires_as_on_older_replicas_until_version_11() {
-    let mut store = Store::new();
-    store.apply(ShardCommand::EnableVersion10);
-    let early = store.put_marker("early", Auto);
-    store.wait(HOLD);
-    let late = store.put_marker("late", Auto);
-    assert_eq!(store.shard.encode()[4], 10);
-    store.apply(ShardCommand::EnableVersion11);
-    store.wait(HOLD);
-    assert_eq!([&early, &late].map(|it| store.state(it)), [UploadState::Expired, UploadState::Pending]);
-    assert_eq!(store.shard.encode()[4], 11);
-
-    let mut directory = Directory::new();
-    directory.apply(LogTime(0), DirectoryCommand::EnableVersion11);
-    let decoded = Directory::decode(&directory.encode()).unwrap();
-    assert!(
-        decoded.has_entered(StateVersion::V9)
-            && decoded.has_entered(StateVersion::V10)
-            && decoded.has_entered(StateVersion::V11)
-    );
 }
 
 #[test]

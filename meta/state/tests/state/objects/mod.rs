@@ -1,14 +1,14 @@
 //! Objects: one scenario per rule, and random histories.
 
 mod encoding;
-mod fixture;
-mod keeps;
+pub(crate) mod fixture;
+pub(crate) mod keeps;
 mod markers;
 mod multipart;
 mod overwrites;
 mod purges;
-mod random;
-mod replaced;
+pub(crate) mod random;
+pub(crate) mod replaced;
 mod restores;
 mod sessions;
 mod tombstones;

@@ -45,18 +45,22 @@ fn completion(parts: &[(u32, RecordedPart)]) -> MultipartStep {
     MultipartStep::Complete(Completion::new(&parts).unwrap())
 }
 
+fn recording(number: u32, part: RecordedPart) -> MultipartStep {
+    MultipartStep::RecordLaterPart(number, part, Digests::new(), Comparison::Skipped)
+}
+
 impl Store {
-    fn open_multipart(&mut self, id: &ObjectId) -> ObjectResult {
+    pub(crate) fn open_multipart(&mut self, id: &ObjectId) -> ObjectResult {
         let (request, extra) = (self.request(), ExtraTerms { multipart: true, ..ExtraTerms::default() });
         self.run(ObjectCommand::OpenWith { request, object: id.clone(), terms: terms(UploadMode::Auto, None), extra })
     }
 
-    fn step(&mut self, id: &ObjectId, step: MultipartStep) -> ObjectResult {
+    pub(crate) fn step(&mut self, id: &ObjectId, step: MultipartStep) -> ObjectResult {
         self.run(ObjectCommand::Multipart { object: id.clone(), step })
     }
 
     /// Begins an attempt and commits its pages.
-    fn attempt(&mut self, id: &ObjectId, length: u64) -> RecordedPart {
+    pub(crate) fn attempt(&mut self, id: &ObjectId, length: u64) -> RecordedPart {
         let Ok(ObjectOutcome::PartBegun(first_page)) = self.step(id, MultipartStep::BeginPart(4)) else { panic!() };
         let pages = PartPages { first_page, length };
         for entry in entries(id, pages) {
@@ -67,7 +71,7 @@ impl Store {
 
     fn put_part(&mut self, id: &ObjectId, number: u32, length: u64) -> (u32, RecordedPart) {
         let part = self.attempt(id, length);
-        assert_eq!(self.step(id, MultipartStep::RecordPart(number, part)), Ok(ObjectOutcome::PartRecorded(part)));
+        assert_eq!(self.step(id, recording(number, part)), Ok(ObjectOutcome::PartNamed(part, part.pages.first_page)));
         (number, part)
     }
 
@@ -79,7 +83,7 @@ impl Store {
         RecordedPart { pages: PartPages { first_page, length: LENGTH }, checksum: 7, recorded_ms: 7 }
     }
 
-    /// Records part 1 in state version 10, and returns its name.
+    /// Records part 1 with its digests, and returns its name.
     fn record_later(&mut self, id: &ObjectId, part: RecordedPart, known: Comparison) -> Result<u32, ObjectRefusal> {
         match self.step(id, MultipartStep::RecordLaterPart(1, part, digests(1), known))? {
             ObjectOutcome::PartNamed(_, attempt) => Ok(attempt),
@@ -151,12 +155,12 @@ fn only_an_open_attempt_takes_pages_and_only_its_own_pages_record_it() {
     let with_length = |length| RecordedPart { pages: PartPages { first_page, length }, ..part };
     for wrong in [with_length(0), with_length(LENGTH + 1), with_length(u64::MAX), RecordedPart { checksum: 1, ..part }]
     {
-        assert_eq!(store.step(&id, MultipartStep::RecordPart(1, wrong)), Err(ObjectRefusal::WrongPart(1)));
+        assert_eq!(store.step(&id, recording(1, wrong)), Err(ObjectRefusal::WrongPart(1)));
     }
     for _ in 0..2 {
-        assert_eq!(store.step(&id, MultipartStep::RecordPart(1, part)), Ok(ObjectOutcome::PartRecorded(part)));
+        assert_eq!(store.step(&id, recording(1, part)), Ok(ObjectOutcome::PartNamed(part, part.pages.first_page)));
     }
-    assert_eq!(store.step(&id, MultipartStep::RecordPart(2, part)), Err(ObjectRefusal::WrongPart(2)));
+    assert_eq!(store.step(&id, recording(2, part)), Err(ObjectRefusal::WrongPart(2)));
     assert_eq!(store.write(&id, first_page + 1, LENGTH), ENDED);
 
     store.open_multipart(&id).unwrap();
@@ -290,7 +294,7 @@ fn a_completion_by_checksums_is_accepted_and_states_no_digests() {
 
 /// Every step is also repeated at random later times, as a delayed request would be.
 #[test]
-fn in_any_order_of_steps_the_last_recorded_attempts_form_the_object_and_nothing_leaks() {
+fn in_any_order_of_steps_the_latest_attempts_form_the_object_and_nothing_leaks() {
     let mut completed = 0;
     for seed in 0..cases().div_ceil(8) {
         eprintln!("seed {seed}");
@@ -303,7 +307,7 @@ fn in_any_order_of_steps_the_last_recorded_attempts_form_the_object_and_nothing_
             if roll(3) == 0 {
                 let part = store.attempt(&id, [0, 1, LENGTH, PAGE, PAGE + 1][roll(5)]);
                 open.insert(part.pages.first_page);
-                sent.push(MultipartStep::RecordPart([1, 2, 3, PARTS_MAX][roll(4)], part));
+                sent.push(recording([1, 2, 3, PARTS_MAX][roll(4)], part));
                 if roll(3) == 0 {
                     sent.push(MultipartStep::DropPart(part.pages.first_page));
                 }
@@ -311,8 +315,11 @@ fn in_any_order_of_steps_the_last_recorded_attempts_form_the_object_and_nothing_
             }
             let step = sent[roll(sent.len())].clone();
             match step {
-                MultipartStep::RecordPart(number, part) if open.remove(&part.pages.first_page) => {
-                    recorded.insert(number, part);
+                MultipartStep::RecordLaterPart(number, part, ..) => {
+                    let is_later = |old: &RecordedPart| old.pages.first_page < part.pages.first_page;
+                    if recorded.get(&number).is_none_or(is_later) && open.remove(&part.pages.first_page) {
+                        recorded.insert(number, part);
+                    }
                 }
                 MultipartStep::DropPart(first_page) => _ = open.remove(&first_page),
                 _ => {}

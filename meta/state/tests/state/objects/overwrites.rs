@@ -35,7 +35,7 @@ impl Store {
         Ok(id)
     }
 
-    pub(super) fn overwrite(&mut self, clock: u64, upload: UploadMode, hold_ms: Option<u64>) -> ObjectId {
+    pub(crate) fn overwrite(&mut self, clock: u64, upload: UploadMode, hold_ms: Option<u64>) -> ObjectId {
         let id = id("latest", clock);
         self.open_over(&id, (upload, hold_ms), Condition::Any).unwrap();
         self.write(&id, 0, LENGTH).unwrap();
@@ -125,7 +125,7 @@ fn a_successor_replaces_or_deletes_an_earlier_version_and_no_other_object() {
         assert!(matches!(step, NextStep::Propose(ObjectCommand::EndUpload { end: UploadEnd::Conflict(_), .. })));
     }
     store.remove(&last);
-    assert_eq!(store.judge(&last, S3, 0, Some(uploaded(&first))), NextStep::Delete(OriginRequest::Delete));
+    assert_eq!(store.judge(&last, S3, 0, Some(uploaded(&first))), NextStep::Delete);
     for other in others {
         assert!(matches!(store.judge(&last, S3, 0, Some(other)), NextStep::Propose(ObjectCommand::Settle { .. })));
     }
@@ -204,7 +204,7 @@ fn a_successor_that_is_not_uploaded_expires_and_still_hides_the_earlier_version(
         store.wait(100);
         assert_eq!((store.state(&new), store.pages()), (UploadState::Expired, 0));
         store.remove(&new);
-        assert_eq!(store.judge(&new, S3, 0, Some(uploaded(&old))), NextStep::Delete(OriginRequest::Delete));
+        assert_eq!(store.judge(&new, S3, 0, Some(uploaded(&old))), NextStep::Delete);
     }
 }
 
@@ -216,7 +216,7 @@ fn a_restored_shard_keeps_the_inheritance_and_spares_a_version_from_after_its_ba
     let backup = store.shard.clone();
     store.restore(backup);
     store.remove(&new);
-    assert_eq!(store.judge(&new, S3, 0, Some(uploaded(&old))), NextStep::Delete(OriginRequest::Delete));
+    assert_eq!(store.judge(&new, S3, 0, Some(uploaded(&old))), NextStep::Delete);
     let later = store.judge(&new, S3, 0, Some(uploaded(&id("latest", 3))));
     assert!(matches!(later, NextStep::Propose(ObjectCommand::Defer { .. })), "{later:?}");
 }

@@ -10,7 +10,7 @@ use quarry_meta_state::{
     },
     shard::{
         Purged,
-        objects::{NextStep, ObjectCommand, ObjectId, ObjectRefusal, OriginRequest},
+        objects::{NextStep, ObjectCommand, ObjectId, ObjectRefusal},
     },
 };
 use quarry_wire::{
@@ -53,7 +53,7 @@ fn a_clear_leaves_no_tombstone_and_keeps_what_is_not_uploaded_unless_told() {
     assert_eq!(keys(&store), ["deleted", "manual", "never"]);
     assert_eq!(store.clear(true), Purged { dropped: 2, kept: 0, after: None });
     assert_eq!((keys(&store), store.pages()), (vec!["deleted"], 0));
-    assert_eq!(store.judge(&deleted, S3, 0, Some(uploaded(&deleted))), NextStep::Delete(OriginRequest::Delete));
+    assert_eq!(store.judge(&deleted, S3, 0, Some(uploaded(&deleted))), NextStep::Delete);
     store.put("manual", 2, Manual, None);
 }
 
@@ -115,7 +115,7 @@ fn a_delete_ends_sessions_and_waits_for_tombstones_unless_the_origin_is_abandone
     }
 }
 
-/// A directory of version 9 with the namespace of objects "saved".
+/// A directory with the namespace of objects "saved".
 struct Namespaces {
     bench: DirectoryBench,
     requests: u64,
@@ -125,8 +125,6 @@ impl Namespaces {
     fn new() -> Self {
         let mut new = Self { bench: DirectoryBench::new(0), requests: 0 };
         assert_eq!(new.create(), Ok(SPACE));
-        assert_eq!(new.delete(false), Err(NamespaceRefusal::OldVersion));
-        new.bench.apply(DirectoryCommand::EnableVersion9);
         new
     }
 

@@ -12,9 +12,8 @@ use proptest::{
     test_runner::{RngAlgorithm, TestRng},
 };
 use quarry_meta_state::{
-    Feature, Shard,
+    Shard, StateVersion,
     directory::Removal,
-    shard::ShardCommand,
     shard::objects::{
         Condition, Detail, Keeper, NextStep, ObjectCommand, ObjectId, ObjectRecord, OriginRequest, UploadEnd,
     },
@@ -93,7 +92,7 @@ impl History {
 
     fn step(&mut self) {
         let id = self.target();
-        if self.store.shard.supports(Feature::Keeps) && self.roll(5) == 0 {
+        if self.store.shard.has_entered(StateVersion::NEWEST) && self.roll(5) == 0 {
             self.change_keeps(&id);
         }
         match self.roll(30) {
@@ -249,30 +248,26 @@ fn ids<'a>(records: impl Iterator<Item = &'a Arc<ObjectRecord>>) -> BTreeSet<Obj
     records.map(|record| record.id.clone()).collect()
 }
 
+/// Runs the history of `seed`, and calls `prepare` before each step. Returns the states that its objects have reached.
+pub(crate) fn run(seed: u32, store: Store, prepare: impl Fn(&mut Store, usize)) -> BTreeSet<Option<UploadState>> {
+    // The test harness shows this only after a failure.
+    eprintln!("seed {seed}");
+    let rng = TestRng::from_seed(RngAlgorithm::ChaCha, &seed.to_le_bytes().repeat(8));
+    let mut history = History { rng, backup: store.shard.clone(), store, puts: Vec::new(), delayed: Vec::new() };
+    let mut reached = BTreeSet::new();
+    history.put();
+    for step in 0..STEPS {
+        prepare(&mut history.store, step);
+        history.step();
+        history.compare_with_scan();
+        reached.extend(history.store.shard.list_objects(SPACE, b"", None).map(|record| record.state()));
+    }
+    history.drain();
+    reached
+}
+
 #[test]
 fn any_order_of_commands_keeps_the_invariants_and_leaks_nothing() {
-    let mut reached = BTreeSet::new();
-    for seed in 0..cases().div_ceil(4) {
-        // The test harness shows this only after a failure.
-        eprintln!("seed {seed}");
-        let (rng, store) = (TestRng::from_seed(RngAlgorithm::ChaCha, &seed.to_le_bytes().repeat(8)), Store::new());
-        let mut history = History { rng, backup: store.shard.clone(), store, puts: Vec::new(), delayed: Vec::new() };
-        if seed % 2 == 1 {
-            history.store.apply(ShardCommand::EnableVersion10);
-        }
-        history.put();
-        for step in 0..STEPS {
-            if seed % 4 >= 2 && step == STEPS / 4 {
-                history.store.apply(ShardCommand::EnableVersion11);
-            }
-            if seed % 4 == 3 && step == STEPS / 3 {
-                history.store.apply(ShardCommand::EnableVersion12);
-            }
-            history.step();
-            history.compare_with_scan();
-            reached.extend(history.store.shard.list_objects(SPACE, b"", None).map(|record| record.state()));
-        }
-        history.drain();
-    }
+    let reached = BTreeSet::from_iter((0..cases().div_ceil(6)).flat_map(|seed| run(seed, Store::new(), |_, _| {})));
     assert_eq!(reached.len(), UploadState::ALL.len() + 1, "the histories reach only {reached:?}");
 }

@@ -2,10 +2,7 @@
 
 use super::fixture::{Store, found, pending, uploaded};
 use crate::bench::SPACE;
-use quarry_meta_state::shard::{
-    ShardCommand,
-    objects::{Condition, NextStep, ObjectId, ObjectRefusal, OriginRequest},
-};
+use quarry_meta_state::shard::objects::{Condition, NextStep, ObjectId, ObjectRefusal};
 use quarry_wire::{
     object::{
         OriginKind::S3,
@@ -19,7 +16,7 @@ use quarry_wire::{
 const LEASE_END: u64 = 1_801_000;
 
 /// Publishes versions 1 to 3 a second apart, and returns the last two. Version 2 has begun its upload "u1".
-fn busy_key(store: &mut Store, hold_ms: Option<u64>) -> [ObjectId; 2] {
+pub(crate) fn busy_key(store: &mut Store, hold_ms: Option<u64>) -> [ObjectId; 2] {
     store.overwrite(1, Auto, hold_ms);
     store.wait(1_000);
     let replaced = store.overwrite(2, Auto, hold_ms);
@@ -29,19 +26,13 @@ fn busy_key(store: &mut Store, hold_ms: Option<u64>) -> [ObjectId; 2] {
     [replaced, store.overwrite(3, Auto, hold_ms)]
 }
 
-fn version_10() -> Store {
-    let mut store = Store::new();
-    store.apply(ShardCommand::EnableVersion10);
-    store
-}
-
-fn due(store: &Store) -> Vec<ObjectId> {
+pub(crate) fn due(store: &Store) -> Vec<ObjectId> {
     store.shard.due_uploads(SPACE).map(|record| record.id.clone()).collect()
 }
 
 #[test]
 fn a_replaced_upload_finishes_before_the_newest_version_begins() {
-    let mut store = version_10();
+    let mut store = Store::new();
     let began = store.at;
     let [replaced, skipped] = busy_key(&mut store, None);
     store.wait(1_000);
@@ -60,16 +51,8 @@ fn a_replaced_upload_finishes_before_the_newest_version_begins() {
 }
 
 #[test]
-fn before_version_10_an_overwrite_cancels_the_upload_as_on_older_replicas() {
-    let mut store = Store::new();
-    let [_, newest] = busy_key(&mut store, None);
-    assert_eq!((due(&store), store.pages()), (vec![newest], 1));
-    assert_eq!(store.shard.object_totals().oldest_due, Some(LogTime(store.at)));
-}
-
-#[test]
 fn a_failure_hands_over_the_unanswered_commit_and_the_age() {
-    let mut store = version_10();
+    let mut store = Store::new();
     let began = store.at;
     let [replaced, newest] = busy_key(&mut store, None);
     store.lease_commit(&replaced, 1_000).unwrap();
@@ -84,12 +67,12 @@ fn a_failure_hands_over_the_unanswered_commit_and_the_age() {
 
 #[test]
 fn a_delete_ends_the_replaced_upload_and_waits_for_its_commit() {
-    let mut store = version_10();
+    let mut store = Store::new();
     let [replaced, newest] = busy_key(&mut store, None);
     store.lease_commit(&replaced, 1_000).unwrap();
     store.remove(&newest);
     assert_eq!((store.pages(), store.lease_commit(&replaced, 1_000)), (0, Err(ObjectRefusal::Ended)));
-    assert_eq!(store.judge(&newest, S3, 0, Some(uploaded(&replaced))), NextStep::Delete(OriginRequest::Delete));
+    assert_eq!(store.judge(&newest, S3, 0, Some(uploaded(&replaced))), NextStep::Delete);
     assert!(!store.settles(&newest, S3, LEASE_END - 1) && store.settles(&newest, S3, LEASE_END));
 }
 
@@ -98,7 +81,7 @@ fn a_manual_put_and_a_restore_cancel_the_replaced_upload() {
     let ends: [fn(&mut Store); 2] =
         [|store| drop(store.overwrite(4, Manual, None)), |store| store.restore(store.shard.clone())];
     for end in ends {
-        let mut store = version_10();
+        let mut store = Store::new();
         let [replaced, _] = busy_key(&mut store, None);
         end(&mut store);
         assert!(store.shard.upload_record(&replaced).is_none() && store.pages() == 1);
@@ -107,7 +90,7 @@ fn a_manual_put_and_a_restore_cancel_the_replaced_upload() {
 
 #[test]
 fn a_hold_does_not_end_while_its_object_waits_for_a_replaced_upload() {
-    let mut store = version_10();
+    let mut store = Store::new();
     let [replaced, newest] = busy_key(&mut store, Some(5_000));
     store.wait(600_000);
     store.end(&replaced, found()).unwrap();
@@ -119,7 +102,7 @@ fn a_hold_does_not_end_while_its_object_waits_for_a_replaced_upload() {
 
 #[test]
 fn a_late_open_cannot_take_the_pages_of_a_replaced_version() {
-    let mut store = version_10();
+    let mut store = Store::new();
     let [replaced, _] = busy_key(&mut store, None);
     assert_eq!(store.open_over(&replaced, (Auto, None), Condition::Any), Err(ObjectRefusal::VersionTaken));
 }

@@ -1,23 +1,19 @@
 //! Objects across restores.
 
-use super::fixture::{BULK, LENGTH, Store, found, id, names, terms, uploaded};
-use crate::bench::SPACE;
+use super::fixture::{BULK, LENGTH, POLICY, Store, found, id, names, terms, uploaded};
+use crate::bench::{Bench, SPACE};
 use quarry_meta_state::{
     Shard,
-    directory::Policy,
     shard::{
         ShardCommand, ShardOutcome,
         durable::{DurableCommand, DurableOutcome, OrphanDecision, OrphanRefusal, Verdict},
         objects::{ObjectCommand, ObjectId, ObjectRefusal},
     },
 };
-use quarry_wire::{
-    grant::Class,
-    object::{
-        OriginKind::{Azure, Folder, S3},
-        UploadMode::{Auto, Manual, Never},
-        UploadState,
-    },
+use quarry_wire::object::{
+    OriginKind::{Azure, Folder, S3},
+    UploadMode::{Auto, Manual, Never},
+    UploadState,
 };
 use std::time::Duration;
 
@@ -84,7 +80,7 @@ fn the_pages_of_an_object_that_the_backup_lacks_can_only_be_discarded() {
 
 #[test]
 fn pages_that_a_shard_listed_before_it_knew_of_objects_are_freed() {
-    let mut store = Store::before_objects(Policy::new(Class::Durable, 2), 1);
+    let mut store = Store::before_objects(Bench::with(0, POLICY, 1), POLICY);
     store.commit_value(Store::page_entry(&id("model", 1), 0, LENGTH), [1, 2], BULK).unwrap().unwrap();
     store.run(ObjectCommand::Enable { namespace: SPACE }).unwrap();
     assert_eq!((store.pages(), store.shard.census().orders), (0, 2));

@@ -45,7 +45,7 @@ fn a_delete_whose_requests_are_all_answered_does_not_wait() {
         assert_eq!(store.open(&id("model", 2), terms(Auto, None)), Err(ObjectRefusal::Exists(store.record(&old))));
         assert_eq!(names(store.shard.due_checks(SPACE)), ["model"]);
         assert!(!store.record(&old).needs_abort());
-        assert_eq!(store.judge(&old, kind, 0, Some(uploaded(&old))), NextStep::Delete(OriginRequest::Delete));
+        assert_eq!(store.judge(&old, kind, 0, Some(uploaded(&old))), NextStep::Delete);
         let delete = store.lease(&old, OriginRequest::Delete, T).unwrap();
         store.give_back(&old, delete);
         store.head(&old, kind, 0, None);
@@ -66,7 +66,7 @@ fn an_object_that_only_the_origin_has_gets_a_tombstone_that_deletes_no_other() {
     for (object, seen) in [(id("model", 1), uploaded(&id("model", 1))), (theirs, foreign("e1"))] {
         let mut store = Store::new();
         assert_eq!(delete_found(&mut store, &object), ObjectOutcome::Deleted(vec![Some(object.version)]));
-        assert_eq!(store.judge(&object, S3, 0, Some(seen)), NextStep::Delete(OriginRequest::Delete));
+        assert_eq!(store.judge(&object, S3, 0, Some(seen)), NextStep::Delete);
         for other in [foreign("e2"), uploaded(&id("model", 2))] {
             assert!(matches!(store.judge(&object, S3, 0, Some(other)), NextStep::Propose(_)));
         }
@@ -124,18 +124,16 @@ fn s3_waits_out_a_commit_of_an_upload_that_was_replaced() {
 
 #[test]
 fn an_unanswered_delete_is_waited_out_unless_its_condition_is_unique() {
-    let named = |version_id: &str| SeenObject { version_id: version_id.into(), ..uploaded(&id("model", 1)) };
-    for (kind, seen, origin_ms) in [
-        (Azure, named(""), 0),
-        (Folder, named(""), T),
-        (S3, named(""), PAST_MARGIN),
-        (S3, named("null"), PAST_MARGIN),
-        (S3, named("v1"), 0),
+    for (kind, request, origin_ms) in [
+        (Azure, OriginRequest::Delete, 0),
+        (Folder, OriginRequest::Delete, T),
+        (S3, OriginRequest::Delete, PAST_MARGIN),
+        (S3, OriginRequest::DeleteVersion, 0),
     ] {
         let mut store = Store::new();
         let id = store.put_uploading("model", 1);
         store.remove(&id);
-        let NextStep::Delete(request) = store.judge(&id, kind, 0, Some(seen)) else { panic!("not deleted") };
+        assert_eq!(store.judge(&id, kind, 0, Some(uploaded(&id))), NextStep::Delete);
         store.lease(&id, request, T).unwrap();
         assert_ends_at(&store, kind, origin_ms);
     }

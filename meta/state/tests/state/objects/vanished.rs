@@ -2,10 +2,7 @@
 
 use super::fixture::{PAGE_SLOT, Store, found, id, names, rules, terms};
 use crate::bench::SPACE;
-use quarry_meta_state::{
-    StateVersion,
-    shard::objects::{ObjectCommand, ObjectId, ObjectRefusal},
-};
+use quarry_meta_state::shard::objects::{ObjectCommand, ObjectId, ObjectRefusal};
 use quarry_wire::{
     object::{OriginKind::Folder, UploadMode::Auto, UploadState},
     units::LogTime,
@@ -24,7 +21,6 @@ fn a_vanished_object_with_pages_is_due_again_and_keeps_them() {
     store.end(&a, found()).unwrap();
     let vanished = miss(&store, &a, 0).unwrap();
     store.run(vanished).unwrap();
-    assert!(store.shard.has_entered(StateVersion::V9), "older builds cannot read the command");
     store.evict(&a);
     assert_eq!((store.state(&a), names(store.shard.due_uploads(SPACE))), (UploadState::Pending, vec!["a"]));
     assert_eq!((store.pages(), store.unuploaded()), (1, [PAGE_SLOT, PAGE_SLOT, 0]));

@@ -58,8 +58,6 @@ pub struct Limits {
     pub job_bytes: u64,
     /// Nodes that are silent, or have just failed a job.
     pub failing: BTreeSet<NodeId>,
-    /// Nodes whose build can neither send nor fetch copies.
-    pub incapable: BTreeSet<NodeId>,
     /// Extents that must not receive values.
     pub draining_extents: BTreeSet<ExtentId>,
     /// Size in bytes of the largest extent that the shard can get on each node without eviction.
@@ -111,8 +109,6 @@ pub enum Obstacle {
     NoRoom,
     /// This node is needed, but is silent or fails.
     Failing(NodeId),
-    /// The build of this holder cannot send copies.
-    Incapable(NodeId),
 }
 
 /// A move in which `targets` fetch their copies from `source`. The other holders copy within their own memory.
@@ -282,10 +278,9 @@ impl Planner<'_> {
         let fails = |node: &NodeId| limits.failing.contains(node);
         let holders = || group.holders.iter().copied();
         // The source varies, which spreads the load and lets a retry avoid a damaged copy.
-        let senders = holders().filter(|node| !fails(node) && !limits.incapable.contains(node));
+        let senders = holders().filter(|node| !fails(node));
         let Some(source) = senders.max_by_key(|node| score(self.grants_issued, *node, 1 << 20)) else {
-            let incapable = || holders().next().map_or(Obstacle::NoTarget, Obstacle::Incapable);
-            return Err(holders().find(fails).map_or_else(incapable, Obstacle::Failing));
+            return Err(holders().next().map_or(Obstacle::NoTarget, Obstacle::Failing));
         };
         // Apply would refuse a grant in a deleted namespace, or with more holders than the namespace has copies.
         if self.policies.namespace(group.namespace).is_none_or(|it| usize::from(it.policy.copies) < group.holders.len())
@@ -298,8 +293,7 @@ impl Planner<'_> {
             .filter(|(_, it)| it.extent_bytes_max >= self.slot())
             .map(|(node, _)| node)
             .collect();
-        let others =
-            with_large_extents.difference(&group.holders).copied().filter(|node| !limits.incapable.contains(node));
+        let others = with_large_extents.difference(&group.holders).copied();
         let (failing, candidates): (Vec<NodeId>, Vec<NodeId>) = others.partition(fails);
         if candidates.is_empty() {
             return Err(failing.first().map_or(Obstacle::NoTarget, |node| Obstacle::Failing(*node)));

@@ -53,8 +53,7 @@ pub(super) struct History {
     pub(super) cluster: Cluster,
     pub(super) journals: BTreeMap<u64, Journal>,
     pub(super) clock: u64,
-    /// `None` in a history of state version 7.
-    pub(super) term: Option<u64>,
+    pub(super) term: u64,
     pub(super) puts: Vec<Put>,
     pub(super) applied: BTreeSet<PageName>,
     /// Granted moves and loads.
@@ -75,7 +74,7 @@ impl History {
             cluster: Cluster::new(NODES.len() as u64, 2),
             journals: NODES.map(|node| (node, Journal::default())).into(),
             clock: 0,
-            term: if seed.is_multiple_of(2) { Some(0) } else { None },
+            term: 0,
             puts: Vec::new(),
             applied: BTreeSet::new(),
             transfers: Vec::new(),

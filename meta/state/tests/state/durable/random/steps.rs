@@ -2,13 +2,13 @@
 
 use super::history::{History, KEYS, NODES, Put};
 use crate::{
-    bench::{SPACE, key},
+    bench::{SPACE, evict_leased, key},
     durable::fixture::page,
 };
 use quarry_meta_state::{
     directory::{Labels, Standing},
     shard::{
-        Committed, ShardCommand,
+        Committed,
         durable::{InventoryStep, OrphanDecision, Report, Terms},
     },
 };
@@ -31,7 +31,7 @@ impl History {
             35..39 => _ = self.transfers.pop().map(|(grant, entry)| self.cluster.commit(&grant, entry)),
             39 => {
                 let victims = vec![self.cluster.shard.place_of(SPACE, &key(name))?.grant];
-                self.cluster.apply(ShardCommand::Evict { victims });
+                self.cluster.apply(evict_leased(victims));
             }
             40 => {
                 let request = self.cluster.pin_request(1, &KEYS, 5_000);
@@ -70,11 +70,10 @@ impl History {
 
     /// May change the leader. A node then names its position, or an earlier one in a delayed report, and may store the
     /// next.
-    pub(super) fn exchange_position(&mut self) -> Option<()> {
-        let term = self.term?;
+    pub(super) fn exchange_position(&mut self) {
         if self.below(10) == 0 {
-            self.term = Some(term + 1);
-            self.cluster.elect(term + 1);
+            self.term += 1;
+            self.cluster.elect(self.term);
         }
         let (node, age, is_reply_lost) = (self.one_of(&NODES), self.one_of(&[0, 0, 0, 1, 3]), self.below(4) == 0);
         let journal = self.journals.get_mut(&node).unwrap();
@@ -85,7 +84,6 @@ impl History {
         if age == 0 && !is_reply_lost {
             journal.positions.extend(next);
         }
-        Some(())
     }
 
     /// Takes a grant and journals up to three pages on most of its holders.
