@@ -1,11 +1,10 @@
-"""Compares the Python client with the Rust client on one local cluster, and with Mooncake and Redis if installed.
+"""Compares puts and gets from Python on one local cluster with those of Mooncake and Redis, if they are installed.
 
-The contenders take turns. Each cell is the median of the rounds. Needs numpy, and cargo for the Rust client.
+The contenders take turns. Each cell is the median of the rounds. Needs numpy.
 """
 
 import argparse
 import json
-import subprocess
 import sys
 from contextlib import ExitStack
 from pathlib import Path
@@ -19,7 +18,6 @@ from harness.redis import has_redis, start_redis
 
 HERE = Path(__file__).resolve().parent
 CONTENDERS = [sys.executable, "-m", "calls.contenders"]
-RUST_CONTENDER = ["--package", "quarry-python", "--features", "command", "--example", "rust_contender"]
 OPERATIONS = ["put", "get", "get_into"]
 # Value size, values per call and values per round.
 CASES = [
@@ -57,24 +55,20 @@ def compare(contenders: dict[str, Process], rounds: int) -> list[dict[str, objec
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=11)
-    parser.add_argument("--profile", default="dist", help="the Cargo profile of the Rust client")
     parser.add_argument("--memory-gib", type=int, default=8, help="deleted values occupy it for some seconds")
-    parser.add_argument("--no-rust", action="store_true", help="leave out the Rust client")
+    parser.add_argument("--durable", action="store_true", help="Quarry and Redis sync each put; omits Mooncake")
     parser.add_argument("--out", type=output_file, help="a JSON file to write too")
     arguments = parser.parse_args()
-    example = ["--locked", "--profile", arguments.profile, *RUST_CONTENDER]
-    if not arguments.no_rust:
-        subprocess.run(["cargo", "build", *example], cwd=HERE, check=True)
     with ExitStack() as cleanup:
         file = start_touched_cache(cleanup, arguments.memory_gib)
         host = Host(cleanup, working_folder=HERE)
-        contenders = {"Python": host.start("Python", *CONTENDERS, "quarry", file)}
-        if not arguments.no_rust:
-            contenders["Rust"] = host.start("Rust", "cargo", "run", "--quiet", *example, file)
-        if has_mooncake():
+        role = "durable" if arguments.durable else "quarry"
+        contenders = {"Python": host.start("Python", *CONTENDERS, role, file)}
+        if has_mooncake() and not arguments.durable:
             contenders["Mooncake"] = host.start("Mooncake", *CONTENDERS, "mooncake", start_mooncake(cleanup))
         if has_redis():
-            contenders["Redis"] = host.start("Redis", *CONTENDERS, "redis", str(start_redis(cleanup)))
+            port = start_redis(cleanup, is_durable=arguments.durable)
+            contenders["Redis"] = host.start("Redis", *CONTENDERS, "redis", str(port))
         rows = compare(contenders, arguments.rounds)
     if arguments.out:
         arguments.out.write_text(json.dumps({"rows": rows}, indent=1))

@@ -89,7 +89,7 @@ class Replay:
             self.cluster.wrapper = ["faketime", "-m", "--exclude-monotonic", "-f", f"+0 x{args.speed}"]
             writes_per_day = args.writes
         disk = [f'cache.size = "{args.disk // args.nodes}MiB"', f"cache.writes_per_day = {writes_per_day}"]
-        self.cluster.add_nodes(self.nodes, args.memory // args.nodes, 1, "", *(disk if args.disk else []))
+        self.cluster.add_nodes(self.nodes, args.memory // args.nodes, 1, *(disk if args.disk else []))
         self.cluster.create_namespaces()
         time.sleep(SETTLE_SECONDS)
         return [caches.Quarry(target, args.parts, args.budget) for _ in range(args.engines)]

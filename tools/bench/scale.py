@@ -1,7 +1,6 @@
 #!/usr/bin/env python3
-"""Measures what much memory, many regions and many clients cost Quarry's processes. The needs are those of scenario.py.
+"""Measures what many regions and many clients cost Quarry's processes. The needs are those of scenario.py.
 
-memory   the meta node's CPU for a put that needs a grant, and for a joining node. The nodes' memory stays untouched.
 readers  the file descriptors that a reader costs a data node of 32 regions
 crowd    many data nodes and clients, through their start, a node's death and a change of leader
 
@@ -31,13 +30,7 @@ from fleet.network import FIRST_NODE, METAS, Network
 from fleet.options import MIB, Options
 from harness.waits import TIMEOUT, wait_until
 
-GIB = 1024 * MIB
-REGION_MIB = 16 << 10
 REGIONS = 32
-# Each of these sizes has a slot size of its own, and so needs a slab of its own.
-SIZES = [(128 << step // 8) * (8 + step % 8) for step in range(40)]
-# A writer gives up a slab that it has not used for a second.
-SLAB_IDLE_SECONDS = 1.2
 BLOCK = secrets.token_bytes(16 << 10)
 CALL_SECONDS = 60
 CLIENTS_PER_PROCESS = 32
@@ -45,8 +38,8 @@ CLIENTS_PER_PROCESS = 32
 Round = tuple[Counter[str], float]
 
 
-def connect(credentials: str = CREDENTIALS) -> quarry_store.Client:
-    return quarry_store.connect(CLUSTER_FILE, credentials=credentials, timeout=CALL_SECONDS, window_bytes=64 * MIB)
+def connect() -> quarry_store.Client:
+    return quarry_store.connect(CLUSTER_FILE, credentials=CREDENTIALS, timeout=CALL_SECONDS, window_bytes=64 * MIB)
 
 
 def report(step: str, **figures: object) -> None:
@@ -98,43 +91,6 @@ class Fleet:
     def resident_mib(self, host: int) -> int:
         pages = int(Path(f"/proc/{self.cluster.processes[host].pid}/statm").read_text().split()[1])
         return pages * resource.getpagesize() // MIB
-
-
-def memory(args: argparse.Namespace) -> int:
-    fleet = Fleet(metas=1, copies=2)
-    fleet.join(2, REGION_MIB)
-    sandbox.sh("quarry keys client --root root.key --role admin --role writer --name owner --out owner.pem")
-    client = connect("owner.pem")
-
-    def spaces(number: int, copies: int) -> list[quarry_store.Namespace]:
-        return [client.create_namespace(f"n{secrets.token_hex(8)}", copies=copies) for _ in range(number)]
-
-    def grants() -> float:
-        puts = [(space, size) for space in spaces(5, copies=2) for size in SIZES]
-        ms = 1000 * fleet.meta_seconds(lambda: [space.put(str(size), bytes(size)) for space, size in puts]) / len(puts)
-        time.sleep(2 * SLAB_IDLE_SECONDS)
-        report("puts that need a grant", gib=fleet.lent // GIB, cpu_ms_each=round(ms, 3))
-        return ms
-
-    def join(slabs: int) -> float:
-        seconds = fleet.meta_seconds(lambda: fleet.join(1, REGION_MIB, REGIONS))
-        report("a node of 512 GiB joins", slabs=slabs, cpu_seconds=round(seconds, 3))
-        return seconds
-
-    grants()  # This warms up the connections.
-    small = grants()
-    empty = min(join(slabs=0) for _ in range(4))
-    large = grants()
-    many = spaces(25, copies=1)
-    for batch in range(args.slabs // (len(many) * len(SIZES))):
-        for space in many:
-            space.put_many({f"{batch}-{size}": bytes(size) for size in SIZES})
-        time.sleep(SLAB_IDLE_SECONDS)
-    time.sleep(2 * SLAB_IDLE_SECONDS)
-    full = min(join(args.slabs) for _ in range(2))
-    report("idle", gib=fleet.lent // GIB, share_of_a_core=round(fleet.meta_seconds(lambda: time.sleep(10)) / 10, 4))
-    report("ratios", grant=round(large / small, 2), join=round(full / empty, 2))
-    return 0
 
 
 def readers(_: argparse.Namespace) -> int:
@@ -231,10 +187,9 @@ def crowd(args: argparse.Namespace) -> int:
 
 
 def main() -> None:
-    cases = {case.__name__: case for case in (memory, readers, crowd)}
+    cases = {case.__name__: case for case in (readers, crowd)}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("case", choices=cases)
-    parser.add_argument("--slabs", type=int, default=20_000, help="before the last joins [default: 20000]")
     parser.add_argument("--nodes", type=int, default=64, help="data nodes of the crowd, 3 to 128 [default: 64]")
     parser.add_argument("--clients", type=int, default=256, help="clients of the crowd [default: 256]")
     parser.add_argument(

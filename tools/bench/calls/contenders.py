@@ -1,4 +1,5 @@
 """The Python clients in `compare.py`, a process each: `quarry CLUSTER_FILE`, `mooncake MASTER` or `redis PORT`.
+`durable CLUSTER_FILE` is Quarry with a durable namespace.
 
 For each input line `SIZE BATCH COUNT`, a contender puts two sets of new values, gets the first, reads the second into
 registered memory and deletes both. It prints the seconds per set as `[put, get, get_into]`. Reads are cold, and are
@@ -25,12 +26,15 @@ REDIS_REPLY_BYTES_MAX = 1 << 20
 
 
 class Quarry:
-    def __init__(self, file: str, source: Any, target: Any) -> None:
+    def __init__(self, file: str, source: Any, target: Any, is_durable: bool = False) -> None:
         import quarry_store
 
         self.client = quarry_store.connect(file)
         self.client.register(target)
-        self.space = self.client.namespace(NAMESPACE)
+        if is_durable:
+            self.space = self.client.create_namespace("durable", durable=True, copies=1)
+        else:
+            self.space = self.client.namespace(NAMESPACE)
         self.batch_error = quarry_store.BatchError
 
     def buffers(self, rows: Any) -> list[Any]:
@@ -200,8 +204,10 @@ def main(role: str, address: str) -> None:
     store: Quarry | Mooncake | Redis
     if role == "redis":
         store = Redis(int(address))
+    elif role == "mooncake":
+        store = Mooncake(address, *pools)
     else:
-        store = Quarry(address, *pools) if role == "quarry" else Mooncake(address, *pools)
+        store = Quarry(address, *pools, is_durable=role == "durable")
     for number, line in enumerate(sys.stdin):
         size, batch, count = map(int, line.split())
         source, target = (pool[: size * count].reshape(count, size) for pool in pools)

@@ -95,7 +95,7 @@ def all_parts(seconds: float, is_tiny: bool) -> Iterator[Part]:
         yield from (_scenario(name, arguments, store, is_tiny) for store in LINK_STORES)
 
     calls = "--memory-gib 2 --rounds 1" if is_tiny else "--memory-gib 4 --rounds 7"
-    yield Part(f"{PYTHON}/compare.py --no-rust {calls}")
+    yield Part(f"{PYTHON}/compare.py {calls}")
     full = "--memory-mib 512 --seconds 1" if is_tiny else "--memory-mib 2048 --seconds 10"
     for store in ("quarry", "mooncake", "redis"):
         yield Part(f"{PYTHON}/full.py {store} {full} --runs 1", partial(read_object, f"full/{store}"))

@@ -96,15 +96,13 @@ def _calls(figures: Figures) -> list[Comparison]:
 
 
 def _rates(figures: Figures) -> list[Comparison]:
-    def pair(ours: str, rival: str, theirs: str) -> dict[str, float | None]:
-        return {"quarry": figures.get(ours), rival: figures.get(theirs)}
-
-    lookups = pair("conversation/quarry1/rate", "mooncake", "conversation/mooncake/rate")
-    durable = "durable/redis/1MiB/copies1/best"
+    lookups = {
+        "quarry": figures.get("conversation/quarry1/rate"),
+        "mooncake": figures.get("conversation/mooncake/rate"),
+    }
     return [
         *compare("lookups per second", AMOUNT, lookups),
         *compare("puts into a full cache", GIB_S, _by_store(figures, "full/{}/full_gib_s")),
-        *compare("durable puts of 1 MiB", GIB_S, pair(durable, "redis", f"{durable}/reference_value")),
     ]
 
 

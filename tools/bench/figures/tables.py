@@ -47,7 +47,6 @@ RATES = {
     "put/1MiB/copies1/best": ("cache put, 1 MiB", "raw fabric"),
     "get/1MiB/best": ("cache get, 1 MiB", "raw fabric"),
     "durable/put/1MiB/copies1/best": ("durable put, 1 MiB", "disk"),
-    "durable/redis/1MiB/copies1/best": ("durable put, 1 MiB", "Redis, `appendfsync always`"),
     "durable/put/1MiB/copies2/writers64": ("durable put, 1 MiB, two copies, 64 writers", "disk"),
     "durable/put/1MiB/copies2/writers1": ("durable put, 1 MiB, two copies, one writer", "disk"),
     "durable/put/4KiB/copies2/writers16": ("durable put, 4 KiB, two copies, 16 writers", "disk"),

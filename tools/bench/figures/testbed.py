@@ -48,7 +48,7 @@ class Testbed:
 
     def describe(self, command: str, allows_debug: bool) -> Setup:
         # Only the program knows which libfabric it loads.
-        machine = json.loads(self._run(bench("small --filter put/4KiB", 0.1, is_tiny=True)))["machine"]
+        machine = json.loads(self._run(bench("calls --filter put/4KiB/batch1/", 0.1, is_tiny=True)))["machine"]
         if machine["profile"] != "release" and not allows_debug:
             raise FiguresError("this is a debug build: measure a release build, or pass --out")
 

@@ -85,9 +85,7 @@ class Engine(Client):
     def connect(self, placement: Placement) -> None:
         from quarry_store.blocks import BlockClient
 
-        self.blocks = BlockClient(
-            CLUSTER_FILE, credentials=CREDENTIALS, budget=self.options.budget, lease_hits=True
-        )
+        self.blocks = BlockClient(CLUSTER_FILE, credentials=CREDENTIALS, budget=self.options.budget, lease_hits=True)
 
     def call(self, verb: Verb, keys: list[str], size: int) -> Outcome:
         rows = self.rows(len(keys), size)

@@ -47,7 +47,7 @@ class Cluster:
         Path("plan.toml").write_text("\n".join(plan))
         retry(f"{RAFT_ADMIN} bootstrap --plan plan.toml")
 
-    def add_nodes(self, nodes: list[int], mib: int, regions: int = 1, fabric: str = "", *more: str) -> None:
+    def add_nodes(self, nodes: list[int], mib: int, regions: int = 1, *more: str) -> None:
         """Starts a data node with `regions` of `mib` on each of these hosts, and waits until all are ready.
 
         In the settings `more`, NODE stands for the node's number.
@@ -55,7 +55,7 @@ class Cluster:
         for node in nodes:
             settings = [
                 f"memory = {{ region_bytes = {[mib * MIB] * regions}, populate = false }}",
-                fabric or f'fabric.bind = "{self.network.ip(node)}"',
+                f'fabric.bind = "{self.network.ip(node)}"',
                 f'labels.host = "h{node}"',
                 JOURNAL_ON_DISK if self.disks else 'journal.size = "1GiB"',
                 'origin.folder = "../origin"',
@@ -71,9 +71,8 @@ class Cluster:
         retry(f"{create} {OBJECTS} --class objects --upload manual --copies {object_copies}")
 
     def drain(self, node: int) -> None:
-        """Waits until the node is empty. Earlier releases move no values, and have nothing to wait for."""
-        wait = "--wait 5m" if "--wait" in sh("raft-admin node drain --help") else ""
-        sh(f"{RAFT_ADMIN} node drain {node} {wait}")
+        """Waits until the node is empty."""
+        sh(f"{RAFT_ADMIN} node drain {node} --wait 5m")
 
     def stop(self, node: int) -> None:
         self.processes[node].terminate()

@@ -2,8 +2,6 @@
 
 import argparse
 import json
-import os
-import shutil
 from pathlib import Path
 
 
@@ -18,12 +16,6 @@ def folder(text: str) -> Path:
     if not Path(text).is_dir():
         raise argparse.ArgumentTypeError(f"there is no folder {text}")
     return Path(text).resolve()
-
-
-def program(name: str) -> str:
-    if not (path := shutil.which(name)):
-        raise argparse.ArgumentTypeError(f"{name} is not a program")
-    return os.path.abspath(path)
 
 
 def positive(text: str) -> int:

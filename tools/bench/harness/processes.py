@@ -1,11 +1,10 @@
-"""The child processes of the benchmarks: servers, workers that answer requests line by line, and timed commands."""
+"""The child processes of the benchmarks: servers, and workers that answer requests line by line."""
 
 import json
 import os
 import select
 import signal
 import subprocess
-import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
@@ -107,21 +106,6 @@ class Host:
             self.cleanup.enter_context(child)
             self.cleanup.callback(process.stop, stop)
         return process
-
-
-def run_timed(environment: dict[str, str], *command: str | Path) -> float:
-    """Returns the seconds that the command took. Its failure ends the benchmark."""
-    began = time.monotonic()
-    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=TIMEOUT)
-    if done.returncode:
-        raise SystemExit(f"{' '.join(map(str, command))} failed:\n{done.stdout[-1000:]}{done.stderr[-1000:]}")
-    return time.monotonic() - began
-
-
-def bare_environment(home: Path) -> dict[str, str]:
-    """Inherits only the search paths, so that no profile or proxy leads an S3 client to another store."""
-    inherited = {name: os.environ[name] for name in ("PATH", "LD_LIBRARY_PATH") if name in os.environ}
-    return {**inherited, "HOME": str(home), "AWS_EC2_METADATA_DISABLED": "true"}
 
 
 def open_replies() -> TextIO:

@@ -24,7 +24,7 @@ const SLABS: u64 = 1000;
 
 /// A shard that holds one in `every` extents and has 1,000 slabs, half of them released.
 fn shard(id: u32, every: u32) -> Shard {
-    let mut shard = Shard::new(ShardId(id), Settings::new(GEN, SHARDS));
+    let mut shard = Shard::newest(ShardId(id), Settings::new(GEN, SHARDS));
     let policy = Policy::new(Class::Cache, 1);
     let namespace = Namespace { id: SPACE, name: "blocks".into(), policy };
     let mut changes = vec![FeedChange::NewGeneration, FeedChange::Namespace(namespace)];

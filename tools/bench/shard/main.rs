@@ -99,7 +99,7 @@ impl Rig {
         let slabs_per_extent = u32::try_from(EXTENT_BYTES / bytes).unwrap();
         let extents = slabs.div_ceil(slabs_per_extent).max(16);
         let region_bytes = u64::from(extents) * EXTENT_BYTES;
-        let mut shard = Shard::new(ShardId(1), Settings::new(GEN, 1));
+        let mut shard = Shard::newest(ShardId(1), Settings::new(GEN, 1));
         let policy = Policy { least: 2, ..Policy::new(Class::Cache, 2) };
         let mut changes = vec![
             FeedChange::NewGeneration,

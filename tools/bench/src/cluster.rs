@@ -3,7 +3,6 @@
 use futures::future::LocalBoxFuture;
 use quarry_proto::v1;
 use quarry_tools_common::{exit::Failure, member::Member, traffic::Traffic};
-use quarry_trust::Trust;
 use std::{
     fmt::Debug,
     path::{Path, PathBuf},
@@ -68,14 +67,10 @@ pub trait ClusterHandle: Debug + Send + Sync {
     fn members(&self) -> Vec<Member>;
     /// The process id of a running member.
     fn pid(&self, member: Member) -> Option<u32>;
-    /// The `host:port` of a member's gRPC server.
-    fn address(&self, member: Member) -> String;
     /// The cluster's directory.
     fn dir(&self) -> &Path;
     /// The cluster file for clients.
     fn cluster_file(&self) -> PathBuf;
-    /// Client credentials with every role.
-    fn trust(&self) -> &Trust;
 
     /// The meta nodes.
     fn metas(&self) -> Vec<Member> {

@@ -8,5 +8,4 @@
 pub mod bench;
 pub mod cluster;
 pub mod demo;
-pub mod raw;
 mod scratch;

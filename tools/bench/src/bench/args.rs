@@ -2,26 +2,21 @@
 
 use super::suites::object::ObjectArgs;
 use clap::{Args, ValueEnum};
-use quarry_tools_common::size;
 use std::{path::PathBuf, time::Duration};
 
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Suite {
     /// Puts and gets of all sizes, against raw one-sided operations.
     Fabric,
-    /// The control plane: grants, commits, resolves.
+    /// The time for which puts stall when a shard's leader is killed.
     Meta,
-    /// Batches of small values, against Redis on this host.
-    Small,
-    /// Single and batched calls and their CPU cost, for comparison with other stores; gets past a frozen node.
+    /// Single and batched calls and their CPU cost; gets past a frozen node.
     Calls,
-    /// Stores into a full cache against an empty one, and hit rates against an ideal LRU. Needs 6 GiB of memory.
+    /// The hit rate of a full cache against an ideal LRU, and its use of memory. Needs 3 GiB of memory.
     Full,
-    /// The cost of signatures, leases and pins.
-    Lifecycle,
-    /// Durable puts, streaming, restart and cleaning, against the raw disk. Needs 15 GiB of disk space.
+    /// Durable puts, restart and cleaning, against the raw disk. Needs 15 GiB of disk space.
     Durable,
-    /// Objects, uploads and quarry cp, against the raw fabric and disk and a plain client. Needs 10 GiB of disk space.
+    /// Objects and uploads, against the raw fabric and disk and a plain client. Needs 10 GiB of disk space.
     Object,
     /// Large durable puts and object gets, with and without encryption. Needs 8 GiB of disk space.
     Encryption,
@@ -43,15 +38,6 @@ pub struct BenchArgs {
     /// Parent folder of the cluster, which selects the disk of all nodes. Defaults to the temporary folder.
     #[arg(long, value_name = "DIR")]
     pub(super) dir: Option<PathBuf>,
-    /// Python interpreter with Mooncake installed, to compare with its existence checks in the lifecycle benchmark.
-    #[arg(long, value_name = "PYTHON")]
-    pub(super) mooncake: Option<PathBuf>,
-    /// Also compare the meta benchmark with a three-member etcd cluster. Requires etcd.
-    #[arg(long)]
-    pub(super) peers: bool,
-    /// How much the durable benchmark streams through 256 MiB of memory.
-    #[arg(long, value_name = "SIZE", default_value = "4GiB", value_parser = stream_size)]
-    pub(super) stream_size: usize,
     #[command(flatten)]
     pub(super) object: ObjectArgs,
     /// Use little memory and small calls, to test the benchmark itself.
@@ -66,11 +52,6 @@ fn seconds(text: &str) -> Result<Duration, String> {
     let invalid = || format!("expected seconds above 0, at most 600, such as 0.5 or 2, found {text:?}");
     let seconds: f64 = text.parse().map_err(|_| invalid())?;
     if seconds > 0.0 && seconds <= 600.0 { Ok(Duration::from_secs_f64(seconds)) } else { Err(invalid()) }
-}
-
-fn stream_size(text: &str) -> Result<usize, String> {
-    let bytes = Some(size::parse(text)?).filter(|bytes| (1 << 20..=1 << 40).contains(bytes));
-    bytes.and_then(|bytes| bytes.try_into().ok()).ok_or_else(|| format!("expected 1MiB to 1TiB, found {text:?}"))
 }
 
 #[cfg(test)]

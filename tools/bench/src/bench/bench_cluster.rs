@@ -84,12 +84,7 @@ impl BenchCluster {
 
     /// Connects a new client with its own connections and caches.
     pub(crate) async fn client(&self) -> Result<Client, BenchError> {
-        self.client_with(|options| options).await
-    }
-
-    /// Like [`Self::client`], with options adjusted by `set`.
-    pub(crate) async fn client_with(&self, set: impl FnOnce(Options) -> Options) -> Result<Client, BenchError> {
-        let options = set(Options { timeout: OPERATION_TIMEOUT, ..Options::default() });
+        let options = Options { timeout: OPERATION_TIMEOUT, ..Options::default() };
         Ok(Client::connect(Cluster::from_file(self.cluster.cluster_file())?, options).await?)
     }
 

@@ -8,7 +8,7 @@ use super::{
     measure::Timing,
     report::Report,
     session::Session,
-    suites::{calls, durable, fabric, frozen, full, lifecycle, meta, object, small},
+    suites::{calls, durable, fabric, failover, frozen, full, object},
 };
 use crate::cluster::Launcher;
 use futures::future::LocalBoxFuture;
@@ -58,9 +58,6 @@ async fn measure(args: &BenchArgs, launcher: Launcher) -> Result<Report, BenchEr
         timing: Timing { duration: args.seconds },
         tiny: args.tiny,
         filter: args.filter.clone(),
-        mooncake: args.mooncake.clone(),
-        peers: args.peers,
-        stream_bytes: args.stream_size,
         object: args.object.clone(),
         known_cases: Vec::new(),
         rows: Vec::new(),
@@ -70,10 +67,7 @@ async fn measure(args: &BenchArgs, launcher: Launcher) -> Result<Report, BenchEr
         fabric::run(&mut session).await?;
     }
     if wanted(Suite::Meta) {
-        meta::run(&mut session).await?;
-    }
-    if wanted(Suite::Small) {
-        small::run(&mut session).await?;
+        failover::run(&mut session).await?;
     }
     if wanted(Suite::Calls) {
         calls::run(&mut session).await?;
@@ -81,9 +75,6 @@ async fn measure(args: &BenchArgs, launcher: Launcher) -> Result<Report, BenchEr
     }
     if wanted(Suite::Full) {
         full::run(&mut session).await?;
-    }
-    if wanted(Suite::Lifecycle) {
-        lifecycle::run(&mut session).await?;
     }
     if wanted(Suite::Durable) {
         durable::run(&mut session).await?;

@@ -55,20 +55,10 @@ pub(crate) enum BenchError {
     Fabric(FabricError),
     #[error("raw fabric operation failed: {source}")]
     Raw { source: OperationError },
-    #[error("{case}: the read buffers do not fit in their pool")]
-    Buffers { case: String },
     #[error("generating a folder name: {0}")]
     Random(io::Error),
-    #[error("redis-server: expected {expected}, found {found}")]
-    Redis { expected: String, found: String },
     #[error("writer failed during leader failover: {why}")]
     Outage { why: String },
-    #[error("etcd: expected {expected}, found {found}")]
-    Etcd { expected: String, found: String },
-    #[error("Mooncake: expected {expected}, found {found}")]
-    Mooncake { expected: String, found: String },
-    #[error("control plane call failed: {0}")]
-    Harness(#[from] super::suites::meta::HarnessError),
     #[error("{what}: {source}")]
     Io { what: String, source: io::Error },
     #[error("{}: {source}", path.display())]

@@ -11,18 +11,9 @@ pub(crate) enum Unit {
     /// Payload throughput; more is better.
     #[serde(rename = "GiB/s")]
     GibPerSecond,
-    /// Time per call: the median latency, or the mean for phases and costs. Less is better.
+    /// The time of an event, or the median latency of calls. Less is better.
     #[serde(rename = "us")]
     Micros,
-    /// Operations per second; more is better.
-    #[serde(rename = "1/s")]
-    PerSecond,
-    /// Bytes that one call costs; less is better.
-    #[serde(rename = "B")]
-    Bytes,
-    /// Share of one processor core; less is better.
-    #[serde(rename = "% of a core")]
-    PercentOfCore,
     /// Bytes written per byte of payload; less is better.
     #[serde(rename = "B/B")]
     BytesPerByte,
@@ -39,10 +30,7 @@ impl Unit {
         match self {
             Self::GibPerSecond => "GiB/s",
             Self::Micros => "us",
-            Self::PerSecond => "1/s",
-            Self::Bytes => "B",
             Self::BytesPerByte => "B/B",
-            Self::PercentOfCore => "% of a core",
             Self::Percent => "%",
             Self::CpuSecondsPerGib => "CPU s/GiB",
         }
@@ -53,12 +41,7 @@ impl Unit {
         match self {
             Self::GibPerSecond => measured.rate() / f64::from(1 << 30),
             Self::Micros => measured.percentile_us(0.5),
-            Self::PerSecond
-            | Self::Bytes
-            | Self::PercentOfCore
-            | Self::BytesPerByte
-            | Self::Percent
-            | Self::CpuSecondsPerGib => measured.rate(),
+            Self::BytesPerByte | Self::Percent | Self::CpuSecondsPerGib => measured.rate(),
         }
     }
 }
@@ -97,7 +80,7 @@ pub(crate) struct Row {
     pub(crate) case: String,
     pub(crate) value: f64,
     pub(crate) unit: Unit,
-    /// The baseline's label, or the reason why there is none.
+    /// The baseline's label.
     pub(crate) reference: Option<String>,
     pub(crate) reference_value: Option<f64>,
     pub(crate) ratio: Option<f64>,
@@ -185,16 +168,6 @@ impl Row {
             cpu(|it| it.leader),
             cpu(|it| it.followers),
         ]
-    }
-
-    /// Records why the row has no baseline.
-    pub(crate) fn without_reference(self, why: impl Into<String>) -> Self {
-        Self { reference: Some(why.into()), reference_value: None, ratio: None, ..self }
-    }
-
-    /// A row for the mean time of one phase of a call.
-    pub(crate) fn part(case: String, micros: f64) -> Self {
-        Self::plain(case, Unit::Micros, micros)
     }
 
     /// A row named `{of}/{what}` for a resource figure of the case `of`.
@@ -331,8 +304,6 @@ mod tests {
         let time = Row::compared("put", Unit::Micros, &ours, "raw", &theirs).unwrap();
         assert!((time.ratio.unwrap() - 2.0).abs() < 1e-9);
         assert!((time.value - 2000.0).abs() < 1e-9);
-        let missing = time.without_reference("there is no redis-server here");
-        assert_eq!((missing.reference_value, missing.ratio), (None, None));
     }
 
     #[test]

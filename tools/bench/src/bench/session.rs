@@ -2,7 +2,6 @@
 
 use super::{bench_cluster::ClusterEnv, measure::Timing, report::Row, suites::object::ObjectArgs};
 use quarry_tools_common::stderr;
-use std::path::PathBuf;
 
 /// The options of a run and the rows collected so far.
 #[derive(Debug)]
@@ -12,12 +11,6 @@ pub(super) struct Session {
     /// Whether to use small sizes.
     pub(super) tiny: bool,
     pub(super) filter: Option<String>,
-    /// The interpreter that has Mooncake's package.
-    pub(super) mooncake: Option<PathBuf>,
-    /// Whether to compare with etcd.
-    pub(super) peers: bool,
-    /// How much the durable benchmark streams.
-    pub(super) stream_bytes: usize,
     pub(super) object: ObjectArgs,
     /// All case names seen, for the error when the filter matches none.
     pub(super) known_cases: Vec<String>,
@@ -51,7 +44,7 @@ impl Session {
 mod tests {
     use super::*;
     use crate::cluster::Launcher;
-    use std::time::Duration;
+    use std::{path::PathBuf, time::Duration};
 
     #[test]
     fn the_filter_matches_substrings_and_records_all_cases() {
@@ -62,9 +55,6 @@ mod tests {
             timing: Timing { duration: Duration::from_secs(1) },
             tiny: true,
             filter: Some("get".to_owned()),
-            mooncake: None,
-            peers: false,
-            stream_bytes: 0,
             object: ObjectArgs::default(),
             known_cases: Vec::new(),
             rows: Vec::new(),

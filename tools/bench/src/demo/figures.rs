@@ -47,7 +47,7 @@ fn is_client_call(method: &str) -> bool {
     const CLIENT_METHODS: [&str; 9] = [
         ".Control/Describe",
         ".Control/CreateNamespace",
-        ".Control/Grant",
+        ".Durability/GrantWith",
         ".Control/Seal",
         ".Control/Delete",
         ".Control/Resolve",
@@ -215,7 +215,7 @@ mod tests {
     fn measured() -> Measured {
         let found = |good| VerifyReport { good, seconds: 1.0, bytes: 1 << 30, ..VerifyReport::default() };
         let put = [
-            ("/quarry.v1.Control/Grant", 4, 100),
+            ("/quarry.v1.Durability/GrantWith", 4, 100),
             ("/quarry.v1.DataNode/Commit", 6, 300),
             ("/quarry.v1.DataNode/Confirm", 6, 300),
             ("/quarry.v1.Control/Publish", 6, 300),

@@ -7,7 +7,6 @@ pub(super) mod disk;
 pub(crate) mod encryption;
 mod puts;
 mod restart;
-mod stream;
 mod writers;
 
 use crate::bench::{
@@ -28,7 +27,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(crate) async fn run(session: &mut Session) -> Result<(), BenchError> {
     puts::run(session).await?;
-    stream::run(session).await?;
     restart::run(session).await?;
     cleaning::run(session).await
 }

@@ -3,40 +3,24 @@
 //! Readers store their misses again, as inference servers do. A refused put or a write that loses its lane is an error.
 
 mod cache;
-mod flood;
 mod paced;
 mod traces;
 
 use crate::bench::{Session, error::BenchError};
 use cache::Shape;
-use traces::Trace;
 
 pub(in crate::bench) async fn run(session: &mut Session) -> Result<(), BenchError> {
     let (memory, value_bytes) = if session.tiny { (64 << 20, 64 << 10) } else { (2 << 30, 1 << 20) };
-    let plain = Shape { memory, value_bytes, mix: None, copies: 1, shards: 1, is_quota: false };
-    let floods = [
-        ("full/1MiB", plain),
-        ("full/quota", Shape { is_quota: true, ..plain }),
-        ("full/64KiB", Shape { value_bytes: value_bytes / 16, ..plain }),
-        ("full/2copies", Shape { copies: 2, ..plain }),
-        ("full/8shards", Shape { shards: 8, ..plain }),
-    ];
-    for (case, shape) in floods {
-        if session.wants(case) {
-            flood::run(session, case, shape).await?;
-        }
-    }
-    for (case, trace) in [("full/zipf", Trace::zipf(plain.values())), ("full/chats", Trace::chats(plain.values()))] {
-        if session.wants(case) {
-            paced::replay(session, case, plain, trace).await?;
-        }
+    let plain = Shape { memory, value_bytes, mix: None };
+    if session.wants("full/zipf") {
+        paced::replay(session, "full/zipf", plain).await?;
     }
     let mixes =
         [("full/mixed/narrow", value_bytes, 2 * value_bytes), ("full/mixed/wide", value_bytes / 16, 8 * value_bytes)];
     for (case, least, most) in mixes {
         if session.wants(case) {
             let shape = Shape { memory: plain.memory / 2, ..plain }.mixed(least, most);
-            paced::replay(session, case, shape, Trace::zipf(shape.values())).await?;
+            paced::replay(session, case, shape).await?;
         }
     }
     if session.wants("full/read-after-write") {

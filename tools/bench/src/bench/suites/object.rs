@@ -2,9 +2,6 @@
 //!
 //! All cases share one cluster of two data nodes. A round moves `--object-size` bytes and then deletes them.
 
-mod copy;
-mod foreground;
-mod memory;
 mod transfers;
 mod upload;
 
@@ -37,9 +34,6 @@ pub(in crate::bench) struct ObjectArgs {
     /// The origin of the object benchmark, reached with the environment's credentials. Defaults to a folder.
     #[arg(long, value_name = "URL")]
     origin: Option<String>,
-    /// A shell command that uploads the file "$1" under the name "$2", to compare with quarry cp. Its uploads remain.
-    #[arg(long, value_name = "COMMAND")]
-    store_command: Option<String>,
 }
 
 fn object_size(text: &str) -> Result<usize, String> {
@@ -58,28 +52,17 @@ impl ObjectArgs {
 }
 
 pub(crate) async fn run(session: &mut Session) -> Result<(), BenchError> {
-    let cases = [&memory::ROWS[..], &transfers::ROWS, &[upload::ROW, foreground::ROW], &copy::ROWS];
-    let [memory, transfers, uploads, copies] =
-        cases.map(|rows| session.wants_any(&rows.iter().map(|row| (*row).to_owned()).collect::<Vec<_>>()));
-    if !(memory || transfers || uploads || copies) {
+    let transfers = session.wants_any(&transfers::ROWS.map(str::to_owned));
+    let upload = session.wants(upload::ROW);
+    if !transfers && !upload {
         return Ok(());
     }
     let bench = Bench::start(session).await?;
-    // Memory comes first, while the processes have not yet touched their pools.
-    if memory {
-        Box::pin(memory::run(session, &bench)).await?;
-    }
     if transfers {
         Box::pin(transfers::run(session, &bench)).await?;
     }
-    if session.wants(upload::ROW) {
+    if upload {
         Box::pin(upload::run(session, &bench)).await?;
-    }
-    if session.wants(foreground::ROW) {
-        Box::pin(foreground::run(session, &bench)).await?;
-    }
-    if copies {
-        Box::pin(copy::run(session, &bench)).await?;
     }
     bench.store.stop().await
 }

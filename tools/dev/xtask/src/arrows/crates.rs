@@ -57,15 +57,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("quarry-tools-common", &["quarry-client", "quarry-fabric", "quarry-proto", "quarry-wire"]),
     (
         "quarry-bench",
-        &[
-            "quarry-client",
-            "quarry-fabric",
-            "quarry-origin",
-            "quarry-proto",
-            "quarry-tools-common",
-            "quarry-trust",
-            "quarry-wire",
-        ],
+        &["quarry-client", "quarry-fabric", "quarry-origin", "quarry-proto", "quarry-tools-common", "quarry-wire"],
     ),
     ("quarry-build-id", &[]),
     ("quarry-keys", &["quarry-crashsafe", "quarry-encryption", "quarry-trust", "quarry-wire"]),

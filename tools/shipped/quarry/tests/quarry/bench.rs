@@ -24,15 +24,11 @@ fn rows(dir: &Path, arguments: &[&str]) -> Vec<Value> {
     let Value::Array(rows) = report["rows"].take() else { panic!("no rows: {report}") };
     for row in &rows {
         let number = |name: &str| row[name].as_f64();
-        // A put may wait for neither a slab nor the window, and a tiny run may have a single get, which misses.
-        let may_be_zero = ["/wait", "/hits"].iter().any(|end| row["case"].as_str().unwrap().ends_with(end));
+        // A tiny run may have a single get, which misses.
+        let may_be_zero = row["case"].as_str().unwrap().ends_with("/hits");
         let least = if may_be_zero { 0.0 } else { f64::MIN_POSITIVE };
         assert!(number("value").unwrap() >= least, "{row}");
-        assert!(
-            ["GiB/s", "us", "1/s", "B", "B/B", "% of a core", "%", "CPU s/GiB"]
-                .contains(&row["unit"].as_str().unwrap()),
-            "{row}"
-        );
+        assert!(["GiB/s", "us", "B/B", "%", "CPU s/GiB"].contains(&row["unit"].as_str().unwrap()), "{row}");
         if let (Some(p50), Some(p99)) = (number("p50_us"), number("p99_us")) {
             assert!(p50 > 0.0 && p99 >= p50, "{row}");
         }
@@ -54,54 +50,19 @@ fn names(rows: &[Value]) -> Vec<&str> {
 }
 
 #[test]
-fn bench_small_compares_with_redis_if_installed() {
+fn bench_full_compares_with_an_ideal_cache() {
     let dir = tempfile::tempdir().unwrap();
-    let rows = rows(dir.path(), &["small"]);
-    let expected = [
-        "get/4KiB/batch100/warm",
-        "get/4KiB/batch100/cold",
-        "get/4KiB/batch100/shuffled100slabs/warm",
-        "put/4KiB/batch100/copies1",
-        "put/4KiB/batch100/copies2",
-    ];
-    for case in expected {
-        let row = rows.iter().find(|row| row["case"] == case).unwrap_or_else(|| panic!("no {case} in {rows:?}"));
-        let reference = row["reference"].as_str().unwrap();
-        assert_eq!(reference.starts_with("Redis "), row["reference_value"].is_number(), "{row}");
-        assert!(reference.starts_with("Redis ") || reference == "redis-server is not installed", "{row}");
-    }
-}
-
-#[test]
-fn bench_full_compares_with_an_empty_cache_and_an_ideal_one() {
-    let dir = tempfile::tempdir().unwrap();
-    for (case, row, reference) in [("full/1MiB", 0, "empty"), ("full/chats", 2, "ideal LRU")] {
-        let rows = rows(dir.path(), &["full", "--filter", case]);
-        assert_eq!(names(&rows)[..4], ["put", "slowest", "hits", "memory"].map(|name| format!("{case}/{name}")));
-        assert_eq!(rows[row]["reference"], reference);
-    }
+    let rows = rows(dir.path(), &["full", "--filter", "mixed/narrow"]);
+    assert_eq!(names(&rows), ["put", "slowest", "hits", "memory"].map(|name| format!("full/mixed/narrow/{name}")));
+    assert_eq!(rows[2]["reference"], "ideal LRU");
 }
 
 #[test]
 fn bench_fabric_compares_with_raw_operations() {
     let dir = tempfile::tempdir().unwrap();
     let rows = rows(dir.path(), &["fabric", "--filter", "64KiB"]);
-    let names = names(&rows);
-    let expected = [
-        "put/64KiB/copies1/best",
-        "put/64KiB/copies1/reserved/best",
-        "put/64KiB/copies1/depth1",
-        "put/64KiB/copies1/depth1/crc",
-        "put/64KiB/copies1/depth1/fabric",
-        "put/64KiB/copies1/depth1/commit",
-        "get/64KiB/best",
-        "get/64KiB/into/best",
-        "get/64KiB/depth1/warm",
-    ];
-    for case in expected {
-        assert!(names.contains(&case), "no {case} in {names:?}");
-    }
-    for row in rows.iter().filter(|row| row["reference"].is_string()) {
+    assert_eq!(names(&rows), ["put/64KiB/copies1/best", "get/64KiB/best"]);
+    for row in &rows {
         assert!(row["reference"].as_str().unwrap().contains("depth "), "{row}");
         assert!(row["ratio"].is_number(), "{row}");
     }
@@ -135,81 +96,19 @@ fn a_filter_that_matches_nothing_starts_nothing_and_names_the_cases() {
 }
 
 #[test]
-fn bench_meta_measures_grants_commits_and_resolves() {
-    let dir = tempfile::tempdir().unwrap();
-    let rows = rows(dir.path(), &["meta"]);
-    let names = names(&rows);
-    let expected = [
-        "grant/callers1",
-        "commit/100/callers1/copies1",
-        "commit/100/callers1/copies2",
-        "resolve/100/callers1/leased",
-        "resolve/100/callers1/fresh",
-        "resolve/100/callers1/leased/copies2",
-        "resolve/100/callers1/leased/shuffled",
-        "shards2/commit/100/callers16",
-    ];
-    for case in expected {
-        assert!(names.contains(&case), "no {case} in {names:?}");
-    }
-    assert!(!names.iter().any(|name| name.starts_with("etcd/")), "peers were not requested: {names:?}");
-}
-
-#[test]
-fn bench_meta_compares_with_etcd_or_prints_an_install_hint() {
-    let dir = tempfile::tempdir().unwrap();
-    let arguments = ["meta", "--peers", "--filter", "etcd/"];
-    if std::process::Command::new("etcd").arg("--version").output().is_err() {
-        let output = quarry().arg("bench").args(arguments).arg("--dir").arg(dir.path()).output().unwrap();
-        assert_eq!(code(&output), 1);
-        assert!(text(&output.stderr).contains("apt install etcd-server"), "{}", text(&output.stderr));
-        return;
-    }
-    let rows = rows(dir.path(), &arguments);
-    for (case, what) in [("etcd/1/callers1", "Put"), ("etcd/100/callers1", "Txn of 100 puts")] {
-        let row = rows.iter().find(|row| row["case"] == case).unwrap_or_else(|| panic!("no {case} in {rows:?}"));
-        let reference = row["reference"].as_str().unwrap();
-        assert!(reference.starts_with("etcd 3.") && reference.ends_with(what), "{row}");
-        assert!(row["ratio"].is_number(), "{row}");
-    }
-}
-
-#[test]
-fn bench_lifecycle_measures_signatures_leases_and_pins() {
-    let dir = tempfile::tempdir().unwrap();
-    let rows = rows(dir.path(), &["lifecycle"]);
-    let expected = [
-        "signature/sign/of100",
-        "signature/check/of100",
-        "lease/resolve100",
-        "pin/100/pin+release",
-        "peer/resolve100",
-        "peer/exists100",
-    ];
-    for case in expected {
-        assert!(names(&rows).contains(&case), "no {case} in {:?}", names(&rows));
-    }
-    let peer = rows.iter().find(|row| row["case"] == "peer/exists100").unwrap();
-    assert!(peer["reference"].as_str().unwrap().contains("--mooncake") && peer["ratio"].is_null(), "{peer}");
-}
-
-#[test]
 fn bench_durable_compares_with_the_disk_and_states_its_aims() {
     let dir = tempfile::tempdir().unwrap();
     let rows = rows(dir.path(), &["durable"]);
     let row = |case: &str| {
         rows.iter().find(|row| row["case"] == format!("durable/{case}")).unwrap_or_else(|| panic!("no {case}"))
     };
-    for case in ["put/1MiB/copies1/best", "put/4KiB/batch100/copies1/writers64", "stream/rate", "restart/rate"] {
+    for case in ["put/1MiB/copies1/best", "put/4KiB/batch100/copies1/writers64", "restart/rate"] {
         let (ratio, aim) = (row(case)["ratio"].as_f64().unwrap(), &row(case)["aim"]);
         assert_eq!(aim["met"], ratio >= aim["ratio_at_least"].as_f64().unwrap(), "{case}");
     }
-    for case in ["stream/journal-bytes", "cleaning/full50/journal-bytes"] {
-        assert!(row(case)["value"].as_f64().unwrap() > 1.0, "{}", row(case));
-    }
+    let cleaning = row("cleaning/full50/journal-bytes");
+    assert!(cleaning["value"].as_f64().unwrap() > 1.0, "{cleaning}");
     assert!(row("put/4MiB/copies2/writers2")["ratio"].is_number());
-    let redis = row("redis/1MiB/copies1/best");
-    assert_eq!(redis["ratio"].is_null(), redis["reference"] == "redis-server is not installed", "{redis}");
 }
 
 #[test]
@@ -220,7 +119,7 @@ fn bench_object_compares_with_its_references() {
     // A kernel may keep no CPU times.
     let cpu = rows.iter().filter(|row| row["unit"] == "CPU s/GiB" && row["value"].as_f64() > Some(0.0)).count();
     assert_eq!(cpu == 4, Path::new("/proc/self/schedstat").exists(), "{:?}", names(&rows));
-    assert_eq!((rows.len() - cpu, compared), (20, 16), "{:?}", names(&rows));
+    assert_eq!((rows.len() - cpu, compared), (13, 13), "{:?}", names(&rows));
 }
 
 #[test]

@@ -1,15 +1,14 @@
-//! Durable puts with default options, in turn with raw appends of the same bytes and with Redis.
+//! Durable puts with default options, in turn with raw appends of the same bytes.
 //!
-//! Each case gives one row. The rows that end in `best` compare puts of 1 MiB, with each side at the number of writers
+//! Each case gives one row. The row that ends in `best` compares puts of 1 MiB, with each side at the number of writers
 //! that suits it best.
 
 use super::{MIB, Shape, Store, disk::Appends, wait_until, writers::Writers};
 use crate::bench::{
     Session,
-    baselines::redis::{self, Persistence, Redis},
-    bench_cluster::{Folder, delete},
+    bench_cluster::delete,
     error::BenchError,
-    measure::{Measured, Round, Workload, alone, alternate},
+    measure::{Measured, Round, Workload, alternate},
     report::{Aim, Row, Unit},
     values::{ValueSource, key},
 };
@@ -19,7 +18,6 @@ use std::time::Duration;
 const SIZES: [(&str, usize); 4] = [("4KiB", 4 << 10), ("64KiB", 64 << 10), ("1MiB", MIB), ("4MiB", 4 * MIB)];
 const WRITERS: [usize; 3] = [1, 16, 64];
 const BEST: &str = "durable/put/1MiB/copies1/best";
-const REDIS: &str = "durable/redis/1MiB/copies1/best";
 const BATCHES: Case = Case { size: SIZES[0], copies: 1, writers: 64, batch: 100 };
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -31,7 +29,7 @@ struct Case {
 }
 
 impl Case {
-    /// A case that competes for the rows [`BEST`] and [`REDIS`].
+    /// A case that competes for the row [`BEST`].
     const fn contender(writers: usize) -> Self {
         Self { size: SIZES[2], copies: 1, writers, batch: 1 }
     }
@@ -51,14 +49,13 @@ pub(super) async fn run(session: &mut Session) -> Result<(), BenchError> {
     let region_bytes = if session.tiny { 128 * MIB } else { 1024 * MIB };
     for copies in [1, 2] {
         let best = copies == 1 && session.wants(BEST);
-        let redis = copies == 1 && session.wants(REDIS);
         let of_size = |size| writers.iter().map(move |&writers| Case { size, copies, writers, batch: 1 });
         let mut cases: Vec<Case> = SIZES.into_iter().flat_map(of_size).collect();
         if copies == BATCHES.copies {
             cases.push(BATCHES);
         }
         cases.retain(|case| session.wants(&case.name()) || best && case.is_contender());
-        if cases.is_empty() && !redis {
+        if cases.is_empty() {
             continue;
         }
         let store = Store::start(&session.env, Shape { copies, region_bytes, journal_bytes: 4 * region_bytes }).await?;
@@ -70,11 +67,7 @@ pub(super) async fn run(session: &mut Session) -> Result<(), BenchError> {
             }
         }
         if best {
-            session.push(contest.row(BEST, "append + fdatasync")?.aiming(Aim::RatioAtLeast(0.85)));
-        }
-        if redis {
-            let row = against_redis(session, &store, writers).await?;
-            session.push(row);
+            session.push(contest.row()?.aiming(Aim::RatioAtLeast(0.85)));
         }
         store.stop().await?;
     }
@@ -92,27 +85,7 @@ async fn against_disk(session: &mut Session, store: &Store, case: Case) -> Resul
     Ok((ours, raw))
 }
 
-async fn against_redis(session: &Session, store: &Store, writers: &[usize]) -> Result<Row, BenchError> {
-    let mut contest = Contest::default();
-    let mut label = String::new();
-    // The order matters only without Redis, when the row shows the first case alone.
-    for &count in writers.iter().rev() {
-        let mut puts = Puts::new(store, Case::contender(count), session.tiny);
-        // A new server for each case bounds its append-only file.
-        let folder = Folder::new(&session.env.dir)?;
-        let Some(redis) = Redis::start(folder.path(), Persistence::SyncAlways).await? else {
-            let ours = alone(session.timing, &mut puts).await?;
-            return Ok(Row::alone(REDIS, Unit::GibPerSecond, &ours)?.without_reference(redis::NOT_INSTALLED));
-        };
-        let mut sets = redis.concurrent_sets(&puts.writers.source, count, puts.writers.values_max)?;
-        let (ours, theirs) = alternate(session.timing, &mut puts, &mut sets).await?;
-        contest.0.push(Comparison { writers: count, ours, theirs });
-        label = format!("Redis {} appendfsync always", redis.version());
-    }
-    Ok(contest.row(REDIS, &label)?.aiming(Aim::RatioAtLeast(1.5)))
-}
-
-/// For each number of writers, the results of Quarry and of its reference.
+/// For each number of writers, the results of Quarry and of the disk.
 #[derive(Default)]
 struct Contest(Vec<Comparison>);
 
@@ -124,12 +97,12 @@ struct Comparison {
 
 impl Contest {
     /// Compares the two sides, each at its best number of writers.
-    fn row(&self, case: &str, reference: &str) -> Result<Row, BenchError> {
+    fn row(&self) -> Result<Row, BenchError> {
         let ours = self.0.iter().max_by(|one, other| one.ours.rate().total_cmp(&other.ours.rate()));
         let theirs = self.0.iter().max_by(|one, other| one.theirs.rate().total_cmp(&other.theirs.rate()));
         let (our_best, their_best) = ours.zip(theirs).expect("a contest has results");
-        let reference = format!("{reference}, writers: {} (Quarry: {})", their_best.writers, our_best.writers);
-        Row::compared(case, Unit::GibPerSecond, &our_best.ours, reference, &their_best.theirs)
+        let reference = format!("append + fdatasync, writers: {} (Quarry: {})", their_best.writers, our_best.writers);
+        Row::compared(BEST, Unit::GibPerSecond, &our_best.ours, reference, &their_best.theirs)
     }
 }
 

@@ -6,27 +6,21 @@ use crate::bench::{
     report::{Aim, Row, Unit},
     values::{ValueSource, check_puts, key},
 };
-use quarry_client::{Client, Key, Namespace, NamespaceSpec};
+use quarry_client::{Client, Key, Namespace};
 use std::time::Duration;
 use tokio::time::Instant;
 
 const NAME: &str = "full";
 const SLOWEST_US_MAX: f64 = 100_000.0;
 
-/// The size and layout of a cache.
+/// The size of a cache and of its values. It has one shard, and one data node.
 #[derive(Clone, Copy)]
 pub(super) struct Shape {
-    /// Bytes for one copy of the values.
     pub(super) memory: usize,
     /// The mean, if the sizes are mixed.
     pub(super) value_bytes: usize,
     /// The smallest and the largest value, if the sizes are mixed.
     pub(super) mix: Option<(usize, usize)>,
-    /// Each copy has a data node of its own.
-    pub(super) copies: u8,
-    pub(super) shards: u32,
-    /// Whether a quota sets the size. The data node then has half as much again.
-    pub(super) is_quota: bool,
 }
 
 impl Shape {
@@ -81,12 +75,9 @@ pub(super) struct Cache {
 impl Cache {
     /// Starts an empty cache whose memory has been touched.
     pub(super) async fn start(env: &ClusterEnv, case: &'static str, shape: Shape) -> Result<Self, BenchError> {
-        let memory = shape.memory as u64;
-        let (region, quota_bytes) = if shape.is_quota { (memory / 2 * 3, Some(memory)) } else { (memory, None) };
-        let cluster = BenchCluster::start_with(env, shape.copies.into(), region, Some(shape.shards)).await?;
+        let cluster = BenchCluster::start_with(env, 1, shape.memory as u64, Some(1)).await?;
         let clients = [cluster.client().await?, cluster.client().await?];
-        let spec = NamespaceSpec { copies: shape.copies, quota_bytes, ..NamespaceSpec::cache(NAME) };
-        let writer = clients[0].create_namespace(spec).await?;
+        let writer = cluster.namespace(&clients[0], NAME, 1).await?;
         let reader = clients[1].namespace(NAME).await?;
         let (least, most) = shape.mix.unwrap_or((shape.value_bytes, shape.value_bytes));
         let source = ValueSource::mixed(least, most);
@@ -138,12 +129,7 @@ impl Cache {
         }
         let statuses = self.cluster.handle().meta_statuses().await;
         let bytes: u64 = statuses.iter().take(1).flat_map(|it| &it.space).map(|it| it.committed_bytes).sum();
-        Ok(100.0 * bytes as f64 / (self.shape.memory as f64 * f64::from(self.shape.copies)))
-    }
-
-    /// The writer's grant calls so far.
-    pub(super) fn grants(&self) -> u64 {
-        self.clients[0].stats().control_calls.get("Grant").copied().unwrap_or(0)
+        Ok(100.0 * bytes as f64 / self.shape.memory as f64)
     }
 
     pub(super) fn gib_per_second(&self, values: usize, elapsed: Duration) -> f64 {

@@ -85,13 +85,9 @@ impl Paced {
     }
 }
 
-/// Reads the requests of `trace` and stores their misses.
-pub(super) async fn replay(
-    session: &mut Session,
-    case: &'static str,
-    shape: Shape,
-    mut trace: Trace,
-) -> Result<(), BenchError> {
+/// Reads the requests of a trace and stores their misses.
+pub(super) async fn replay(session: &mut Session, case: &'static str, shape: Shape) -> Result<(), BenchError> {
+    let mut trace = Trace::zipf(shape.values());
     let turnover = Duration::from_secs_f64(shape.memory as f64 / TRACE_RATE);
     let mut paced = Paced::start(session, case, shape, turnover).await?;
     let mut ideal = Lru::new(shape.memory);

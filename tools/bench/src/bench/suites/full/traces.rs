@@ -1,4 +1,4 @@
-//! Seeded traces of requests, and the ideal cache that they are compared with. A request is a set of value numbers.
+//! A seeded trace of requests, and the ideal cache that it is compared with. A request is a set of value numbers.
 
 use crate::bench::values::xorshift;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -8,22 +8,11 @@ const SEED: u64 = 0x9e37_79b9_7f4a_7c15;
 const ZIPF_VALUES_FACTOR: usize = 8;
 const ZIPF_EXPONENT: f64 = 0.99;
 const ZIPF_DRAWS: usize = 8;
-/// One chat is open for every N values of the cache.
-const VALUES_PER_CHAT: usize = 16;
-/// A chat ends after one in N turns, or at [`CHAT_BLOCKS_MAX`].
-const CHAT_TURNS: usize = 4;
-const CHAT_BLOCKS_MAX: usize = 60;
 
 pub(super) struct Trace {
     random: u64,
-    kind: Kind,
-}
-
-enum Kind {
     /// The running sums of the values' weights.
-    Zipf(Vec<f64>),
-    /// The blocks of each open chat, and the number of the next new block.
-    Chats(Vec<Vec<usize>>, usize),
+    sums: Vec<f64>,
 }
 
 impl Trace {
@@ -34,35 +23,16 @@ impl Trace {
             *sum += weight;
             Some(*sum)
         });
-        Self { random: SEED, kind: Kind::Zipf(sums.collect()) }
-    }
-
-    /// Turns of random chats. A turn adds 1 to 4 blocks, or 2 to 8 if it is the first, and reads the whole chat.
-    pub(super) fn chats(cache_values: usize) -> Self {
-        Self { random: SEED, kind: Kind::Chats(vec![Vec::new(); cache_values / VALUES_PER_CHAT], 0) }
+        Self { random: SEED, sums: sums.collect() }
     }
 
     pub(super) fn request(&mut self) -> Vec<usize> {
-        let random = &mut self.random;
-        let mut below = |end: usize| usize::try_from((xorshift(random) >> 16) % end as u64).expect("below a usize");
-        match &mut self.kind {
-            Kind::Zipf(sums) => {
-                let draw = |_| {
-                    let point = below(1 << 30) as f64 / f64::from(1 << 30) * sums[sums.len() - 1];
-                    sums.partition_point(|sum| *sum < point)
-                };
-                (0..ZIPF_DRAWS).map(draw).collect::<BTreeSet<_>>().into_iter().collect()
-            }
-            Kind::Chats(chats, next) => {
-                let index = below(chats.len());
-                let chat = &mut chats[index];
-                let added = if chat.is_empty() { 2 + below(7) } else { 1 + below(4) };
-                chat.extend(*next..*next + added);
-                *next += added;
-                let is_over = below(CHAT_TURNS) == 0 || chat.len() >= CHAT_BLOCKS_MAX;
-                if is_over { std::mem::take(chat) } else { chat.clone() }
-            }
-        }
+        let total = self.sums[self.sums.len() - 1];
+        let draw = |_| {
+            let point = ((xorshift(&mut self.random) >> 16) % (1 << 30)) as f64 / f64::from(1 << 30) * total;
+            self.sums.partition_point(|sum| *sum < point)
+        };
+        (0..ZIPF_DRAWS).map(draw).collect::<BTreeSet<_>>().into_iter().collect()
     }
 }
 
@@ -110,16 +80,15 @@ mod tests {
     }
 
     #[test]
-    fn both_traces_exceed_the_cache_and_have_distinct_values_in_a_request() {
-        for mut trace in [Trace::zipf(256), Trace::chats(256)] {
-            let (mut cache, mut hits, mut gets) = (Lru::new(256), 0, 0);
-            for _ in 0..5_000 {
-                let request = trace.request();
-                assert_eq!(request.iter().collect::<BTreeSet<_>>().len(), request.len());
-                gets += request.len();
-                hits += request.into_iter().filter(|value| cache.access(*value, 1)).count();
-            }
-            assert!((40..80).contains(&(100 * hits / gets)), "{hits} of {gets}");
+    fn the_trace_exceeds_the_cache_and_has_distinct_values_in_a_request() {
+        let mut trace = Trace::zipf(256);
+        let (mut cache, mut hits, mut gets) = (Lru::new(256), 0, 0);
+        for _ in 0..5_000 {
+            let request = trace.request();
+            assert_eq!(request.iter().collect::<BTreeSet<_>>().len(), request.len());
+            gets += request.len();
+            hits += request.into_iter().filter(|value| cache.access(*value, 1)).count();
         }
+        assert!((40..80).contains(&(100 * hits / gets)), "{hits} of {gets}");
     }
 }

@@ -3,10 +3,10 @@
 use super::{Bench, COPIES, key, rate, rate_row, read};
 use crate::bench::{
     Session,
-    baselines::raw::Raw,
     cpu::CpuMeter,
     error::BenchError,
     measure::{Measured, Workload as _},
+    raw_fabric::Raw,
     report::{Aim, Row, Unit},
     suites::durable::{MIB, disk::Appends},
     values::ValueSource,

@@ -4,7 +4,7 @@ use super::{Bench, COPIES, UPLOAD_TIMEOUT, key, rate, rate_row};
 use crate::bench::{Session, error::BenchError, measure::Measured, report::Aim};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use quarry_origin::{Change, Origin, OriginTime, Part, Revision, Settings, Upload};
+use quarry_origin::{Change, Origin, OriginTime, Part, Settings, Upload};
 use quarry_wire::{
     object::{Checksum, Layout, ObjectKey},
     version::Version,
@@ -92,8 +92,7 @@ impl<'a> PlainClient<'a> {
     async fn delete(&self, key: &ObjectKey) -> Result<(), BenchError> {
         let head = self.origin.head(key).await?;
         let stored = head.object.ok_or_else(|| BenchError::Lost { case: ROW.to_owned(), key: key.to_string() })?;
-        let revision = Revision { etag: &stored.etag, version_id: stored.version_id.as_deref() };
-        done(self.origin.delete(key, revision, OriginTime(head.at.0 + REQUEST_TTL_MS)).await, key)
+        done(self.origin.delete(key, &stored.etag, OriginTime(head.at.0 + REQUEST_TTL_MS)).await, key)
     }
 }
 

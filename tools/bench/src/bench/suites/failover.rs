@@ -1,4 +1,4 @@
-//! Measures failover: the time from killing a shard leader to the completion of the first put started afterwards.
+//! `quarry bench meta`: the time from killing a shard leader to the completion of the first put started afterwards.
 
 use crate::bench::{
     Session,
@@ -22,7 +22,7 @@ const REGION_BYTES: u64 = 256 << 20;
 const KILL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Runs on a dedicated cluster. Skipped with `--tiny`, because each failover takes seconds.
-pub(super) async fn run(session: &mut Session) -> Result<(), BenchError> {
+pub(crate) async fn run(session: &mut Session) -> Result<(), BenchError> {
     if session.tiny || !session.wants(CASE) {
         return Ok(());
     }
