@@ -1,17 +1,16 @@
-//! A minimal HTTP client for admin ports, and a parser for the Prometheus text format.
-//!
-//! The parser supports only the subset that Quarry's exporter writes.
+//! Fetches pages from admin ports, and queries the metrics in them.
 
+use bytes::Bytes;
+use http_body_util::{BodyExt as _, Empty, Limited};
+use hyper::{Request, client::conn::http1, header};
+use hyper_util::rt::TokioIo;
+use prometheus_parse::{Sample, Value};
 use quarry_trust::Names;
-use std::{collections::BTreeMap, time::Duration};
-use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::TcpStream,
-    time::timeout,
-};
+use std::{collections::BTreeSet, error::Error, net::SocketAddr, time::Duration};
+use tokio::{net::TcpStream, time::timeout};
 
 /// Maximum size of a response.
-const PAGE_BYTES_MAX: u64 = 16 << 20;
+const PAGE_BYTES_MAX: usize = 16 << 20;
 
 /// Why a page could not be read.
 #[derive(Debug, thiserror::Error)]
@@ -27,11 +26,9 @@ pub enum ScrapeError {
         why: String,
     },
     /// The response is not in the exporter's format.
-    #[error("invalid metrics format: line {line} is {found:?}")]
+    #[error("invalid metrics format: the response begins with {found:?}")]
     Format {
-        /// The line number, starting at 1.
-        line: usize,
-        /// The line's text.
+        /// The first line.
         found: String,
     },
 }
@@ -55,50 +52,31 @@ pub async fn get(address: &str, path: &str, limit: Duration) -> Result<Page, Scr
     let unreachable =
         |why: String| ScrapeError::Unreachable { address: address.to_owned(), path: path.to_owned(), why };
     let resolved = Names::default().resolve(address).await.map_err(|error| unreachable(error.to_string()))?;
-    let exchange = async {
-        let mut stream = TcpStream::connect(&resolved[..]).await?;
-        // With HTTP/1.0 the response ends when the connection closes.
-        let request = format!("GET {path} HTTP/1.0\r\nhost: {address}\r\n\r\n");
-        stream.write_all(request.as_bytes()).await?;
-        let mut response = Vec::new();
-        stream.take(PAGE_BYTES_MAX).read_to_end(&mut response).await?;
-        Ok::<_, std::io::Error>(response)
-    };
-    let response = match timeout(limit, exchange).await {
-        Ok(Ok(response)) => response,
-        Ok(Err(error)) => return Err(unreachable(error.to_string())),
-        Err(_) => return Err(unreachable(format!("no answer within {}", quarry_tools_common::span::rounded(limit)))),
-    };
-    page(&String::from_utf8_lossy(&response)).ok_or_else(|| unreachable("the response is not HTTP".to_owned()))
+    match timeout(limit, exchange(&resolved, address, path)).await {
+        Ok(page) => page.map_err(|error| unreachable(error.to_string())),
+        Err(_) => Err(unreachable(format!("no answer within {}", quarry_tools_common::span::rounded(limit)))),
+    }
 }
 
-fn page(response: &str) -> Option<Page> {
-    let (head, body) = response.split_once("\r\n\r\n")?;
-    let status = head.strip_prefix("HTTP/1.")?.split_whitespace().nth(1)?.parse().ok()?;
-    let mut fields = head.lines().filter_map(|line| line.split_once(':'));
-    let date = fields.find(|(name, _)| name.eq_ignore_ascii_case("date")).map(|(_, date)| date.trim().to_owned());
-    Some(Page { status, date, body: body.to_owned() })
+async fn exchange(resolved: &[SocketAddr], host: &str, path: &str) -> Result<Page, Box<dyn Error + Send + Sync>> {
+    let request = Request::get(path).header(header::HOST, host).header(header::CONNECTION, "close");
+    let request = request.body(Empty::<Bytes>::new())?;
+    let (mut sender, connection) = http1::handshake(TokioIo::new(TcpStream::connect(resolved).await?)).await?;
+    let read = async move {
+        let (head, body) = sender.send_request(request).await?.into_parts();
+        let body = Limited::new(body, PAGE_BYTES_MAX).collect().await?.to_bytes();
+        let date = head.headers.get(header::DATE).and_then(|date| date.to_str().ok()).map(str::to_owned);
+        Ok(Page { status: head.status.as_u16(), date, body: String::from_utf8_lossy(&body).into_owned() })
+    };
+    // The connection ends with its sender, and its errors also reach the request.
+    tokio::join!(read, connection).0
 }
 
 /// Metrics of one process at one time.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Scrape {
-    /// Kind by name.
-    kinds: BTreeMap<String, String>,
+    names: BTreeSet<String>,
     samples: Vec<Sample>,
-}
-
-#[derive(Clone, PartialEq, Debug)]
-struct Sample {
-    name: String,
-    labels: BTreeMap<String, String>,
-    value: f64,
-}
-
-impl Sample {
-    fn has(&self, labels: &[(&str, &str)]) -> bool {
-        labels.iter().all(|(name, value)| self.labels.get(*name).is_some_and(|it| it == value))
-    }
 }
 
 impl Scrape {
@@ -115,48 +93,45 @@ impl Scrape {
         Self::parse(&page.body)
     }
 
-    /// Parses the Prometheus text format.
+    /// Parses the Prometheus text format, and skips the lines that are not in it.
     ///
     /// # Errors
-    /// [`ScrapeError::Format`].
+    /// [`ScrapeError::Format`] if there are only such lines.
     pub fn parse(text: &str) -> Result<Self, ScrapeError> {
-        let mut scrape = Self::default();
-        for (line, found) in (1..).zip(text.lines()) {
-            let error = || ScrapeError::Format { line, found: found.to_owned() };
-            if let Some(kind) = found.strip_prefix("# TYPE ") {
-                let (name, kind) = kind.split_once(' ').ok_or_else(error)?;
-                scrape.kinds.insert(name.to_owned(), kind.to_owned());
-            } else if !found.is_empty() && !found.starts_with('#') {
-                scrape.samples.push(sample(found).ok_or_else(error)?);
-            }
+        let parsed = prometheus_parse::Scrape::parse(text.lines().map(|line| Ok(line.to_owned())));
+        let prometheus_parse::Scrape { docs, samples } = parsed.expect("lines in memory have no I/O errors");
+        // The sum and the count of a histogram are untyped, and no metrics of their own.
+        let typed = samples.iter().filter(|sample| !matches!(sample.value, Value::Untyped(_)));
+        let names: BTreeSet<String> = typed.map(|sample| sample.metric.clone()).chain(docs.into_keys()).collect();
+        match text.lines().next() {
+            Some(found) if names.is_empty() && samples.is_empty() => Err(ScrapeError::Format { found: found.into() }),
+            _ => Ok(Self { names, samples }),
         }
-        Ok(scrape)
     }
 
     /// The names of all metrics, in order.
     #[must_use]
     pub fn names(&self) -> Vec<&str> {
-        self.kinds.keys().map(String::as_str).collect()
+        self.names.iter().map(String::as_str).collect()
     }
 
     /// The sum of all series of a name that carry these labels; 0 if there is none.
     #[must_use]
     pub fn sum(&self, name: &str, labels: &[(&str, &str)]) -> f64 {
         // An empty sum would be -0.
-        self.with(name, labels).map(|sample| sample.value).fold(0.0, |sum, value| sum + value)
+        self.with(name, labels).filter_map(number).fold(0.0, |sum, value| sum + value)
     }
 
     /// The value of the first series of a name that carries these labels.
     #[must_use]
     pub fn first(&self, name: &str, labels: &[(&str, &str)]) -> Option<f64> {
-        self.with(name, labels).next().map(|sample| sample.value)
+        self.with(name, labels).find_map(number)
     }
 
     /// The values of a label over all series of a name.
     #[must_use]
     pub fn label_values(&self, name: &str, label: &str) -> Vec<&str> {
-        let mut values: Vec<&str> =
-            self.with(name, &[]).filter_map(|sample| sample.labels.get(label).map(String::as_str)).collect();
+        let mut values: Vec<&str> = self.with(name, &[]).filter_map(|sample| sample.labels.get(label)).collect();
         values.sort_unstable();
         values.dedup();
         values
@@ -166,11 +141,13 @@ impl Scrape {
     #[must_use]
     pub fn buckets(&self, name: &str, labels: &[(&str, &str)]) -> Vec<(f64, f64)> {
         let mut buckets: Vec<(f64, f64)> = Vec::new();
-        for sample in self.with(&format!("{name}_bucket"), labels) {
-            let Some(bound) = sample.labels.get("le").and_then(|bound| bound.parse::<f64>().ok()) else { continue };
-            match buckets.iter_mut().find(|(it, _)| *it == bound) {
-                Some((_, count)) => *count += sample.value,
-                None => buckets.push((bound, sample.value)),
+        for sample in self.with(name, labels) {
+            let Value::Histogram(own) = &sample.value else { continue };
+            for bucket in own {
+                match buckets.iter_mut().find(|(bound, _)| *bound == bucket.less_than) {
+                    Some((_, count)) => *count += bucket.count,
+                    None => buckets.push((bucket.less_than, bucket.count)),
+                }
             }
         }
         buckets.sort_by(|one, other| one.0.total_cmp(&other.0));
@@ -178,42 +155,17 @@ impl Scrape {
     }
 
     fn with<'a>(&'a self, name: &str, labels: &[(&str, &str)]) -> impl Iterator<Item = &'a Sample> {
-        self.samples.iter().filter(move |sample| sample.name == name && sample.has(labels))
+        self.samples.iter().filter(move |sample| {
+            sample.metric == name && labels.iter().all(|(label, value)| sample.labels.get(label) == Some(value))
+        })
     }
 }
 
-fn sample(line: &str) -> Option<Sample> {
-    let (series, value) = line.rsplit_once(' ')?;
-    let value = value.parse().ok()?;
-    let Some((name, rest)) = series.split_once('{') else {
-        return Some(Sample { name: series.to_owned(), labels: BTreeMap::new(), value });
-    };
-    let mut rest = rest.strip_suffix('}')?;
-    let mut labels = BTreeMap::new();
-    while !rest.is_empty() {
-        let (label, quoted) = rest.split_once("=\"")?;
-        let (text, after) = unquote(quoted)?;
-        labels.insert(label.to_owned(), text);
-        rest = after.strip_prefix(',').unwrap_or(after);
+fn number(sample: &Sample) -> Option<f64> {
+    match sample.value {
+        Value::Counter(number) | Value::Gauge(number) | Value::Untyped(number) => Some(number),
+        Value::Histogram(_) | Value::Summary(_) => None,
     }
-    Some(Sample { name: name.to_owned(), labels, value })
-}
-
-/// The text up to the closing quotation mark, and what follows it.
-fn unquote(quoted: &str) -> Option<(String, &str)> {
-    let mut text = String::new();
-    let mut characters = quoted.char_indices();
-    while let Some((at, character)) = characters.next() {
-        match character {
-            '"' => return Some((text, &quoted[at + 1..])),
-            '\\' => match characters.next()?.1 {
-                'n' => text.push('\n'),
-                other => text.push(other),
-            },
-            other => text.push(other),
-        }
-    }
-    None
 }
 
 /// Estimates a quantile of the samples recorded between two scrapes; `None` if there are none. Like Prometheus, it
@@ -244,6 +196,7 @@ pub fn quantile(share: f64, before: &[(f64, f64)], now: &[(f64, f64)]) -> Option
 #[cfg(test)]
 mod tests {
     use super::*;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     const TEXT: &str = "\
 # HELP a_total Things.
@@ -274,11 +227,9 @@ h_seconds_count 4
     }
 
     #[test]
-    fn a_parse_error_names_its_line() {
-        for (text, at) in [("a", 1), ("a 1\nb{c=\"d} 1", 2), ("a one", 1), ("# TYPE a", 1), ("a{b} 1", 1)] {
-            let error = Scrape::parse(text).unwrap_err();
-            assert!(matches!(error, ScrapeError::Format { line, .. } if line == at), "{text:?}: {error}");
-        }
+    fn a_page_without_metrics_is_refused() {
+        let message = Scrape::parse("<html>\n</html>\n").unwrap_err().to_string();
+        assert!(message.contains("<html>"), "{message}");
     }
 
     #[test]
@@ -292,13 +243,36 @@ h_seconds_count 4
         assert_eq!(quantile(0.5, &[], &[]), None);
     }
 
-    #[test]
-    fn a_response_is_parsed_into_status_date_and_body() {
-        let response = "HTTP/1.0 503 Service Unavailable\r\ncontent-length: 3\r\n\r\nno\n";
-        assert_eq!(page(response), Some(Page { status: 503, date: None, body: "no\n".to_owned() }));
-        let dated = page("HTTP/1.1 200 OK\r\nDate: Sun, 06 Nov 1994 08:49:37 GMT\r\n\r\n").unwrap();
-        assert_eq!(dated.date.as_deref(), Some("Sun, 06 Nov 1994 08:49:37 GMT"));
-        assert_eq!(page("SSH-2.0-OpenSSH\r\n"), None);
+    /// Fetches a page from a server that sends `response`, and then leaves the connection open.
+    async fn fetch(response: &str, limit: Duration) -> Result<Page, ScrapeError> {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let serve = async {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            assert!(stream.read(&mut [0; 1024]).await.unwrap() > 0);
+            stream.write_all(response.as_bytes()).await.unwrap();
+            std::future::pending().await
+        };
+        tokio::select! {
+            page = get(&address, "/livez", limit) => page,
+            () = serve => unreachable!("the server never ends"),
+        }
+    }
+
+    #[tokio::test]
+    async fn a_page_has_a_status_a_date_and_a_body() {
+        let date = "Sun, 06 Nov 1994 08:49:37 GMT";
+        let response = format!("HTTP/1.1 503 Service Unavailable\r\nDate: {date}\r\ncontent-length: 3\r\n\r\nno\n");
+        let page = fetch(&response, Duration::from_secs(30)).await.unwrap();
+        assert_eq!(page, Page { status: 503, date: Some(date.to_owned()), body: "no\n".to_owned() });
+    }
+
+    #[tokio::test]
+    async fn another_protocol_or_a_stalled_body_is_an_error() {
+        let message = fetch("SSH-2.0-OpenSSH\r\n", Duration::from_secs(30)).await.unwrap_err().to_string();
+        assert!(message.contains("invalid HTTP"), "{message}");
+        let stalled = fetch("HTTP/1.1 200 OK\r\ncontent-length: 3\r\n\r\nn", Duration::from_millis(100)).await;
+        assert!(stalled.unwrap_err().to_string().contains("no answer within"));
     }
 
     #[tokio::test]

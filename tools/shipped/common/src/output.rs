@@ -37,11 +37,8 @@ pub fn plural<T: Display + PartialEq + From<u8>>(count: T, noun: &str) -> String
 /// Formats a path for a command that the user pastes into a shell, with quotes if it needs them.
 #[must_use]
 pub fn shell_word(path: &Path) -> String {
-    let text = path.to_string_lossy();
-    if !text.is_empty() && text.chars().all(|it| it.is_ascii_alphanumeric() || "/._-".contains(it)) {
-        return text.into_owned();
-    }
-    format!("'{}'", text.replace('\'', r"'\''"))
+    let quoter = shlex::Quoter::new().allow_nul(true);
+    quoter.quote(&path.to_string_lossy()).expect("only a NUL can fail, and it is allowed").into_owned()
 }
 
 #[cfg(test)]
@@ -57,6 +54,6 @@ mod tests {
     #[test]
     fn a_path_is_quoted_if_a_shell_would_change_it() {
         let words = ["/tmp/q-1/cluster.toml", "a b", "$HOME", "it's", ""].map(|it| shell_word(Path::new(it)));
-        assert_eq!(words, ["/tmp/q-1/cluster.toml", "'a b'", "'$HOME'", r"'it'\''s'", "''"]);
+        assert_eq!(words, ["/tmp/q-1/cluster.toml", "'a b'", "'$HOME'", "\"it's\"", "''"]);
     }
 }
