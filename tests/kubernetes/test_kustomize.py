@@ -15,7 +15,7 @@ from policies import CLIENT, assert_only_clients_are_admitted
 
 BASE = "deploy/kubernetes/base"
 EXAMPLE = "deploy/kubernetes/overlays/example"
-RELEASED_COMMIT = "15063a48"
+RELEASED_COMMIT = "0251190b"
 
 
 def shrink() -> None:
@@ -61,8 +61,6 @@ class TestExample:
     def load(cls) -> Iterator[Load]:
         shrink()
         REFERENCE.follow("Install with kustomize")
-        # Scripts that follow the guide of release 0.3.0 wait like this.
-        sh("kubectl -n quarry wait --for=condition=complete job/quarry-bootstrap")
         load = Load(Admin(f"{EXAMPLE}/files"), "client.pem")
         with load.client:
             yield load

@@ -74,9 +74,9 @@ run_long() {
         upgrade) step upgrade cargo xtask upgrade --built ;;
         deploy | bare) step "$1" cargo xtask "$1" ;;
         kubernetes)
-            # The test of the upgrade from release 0.3.0 builds its programs.
-            release=$target/upgrade/15063a48
-            [ -x "$release/raft-admin" ] || step upgrade-0.3.0 cargo xtask upgrade --built 15063a48
+            # The test of the upgrade from the last release builds its programs.
+            release=$target/upgrade/0251190b
+            [ -x "$release/raft-admin" ] || step upgrade cargo xtask upgrade --built
             step kubernetes "$target/python/bin/python" tests/kubernetes/run.py --released "$release"
             ;;
         dist) step dist cargo xtask dist --test ;;

@@ -46,8 +46,8 @@ enum Command {
     Screenshot,
     /// Run the cluster simulation over many seeds.
     Sim(sim::SimArgs),
-    /// Build the earlier releases from git, and test a rolling update from each.
-    Upgrade(upgrade::UpgradeArgs),
+    /// Build the last release from git, and test a rolling update from it.
+    Upgrade(suites::BuildArgs),
 }
 
 #[expect(clippy::print_stdout, reason = "prints the result of the task")]
