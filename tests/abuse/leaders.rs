@@ -6,7 +6,7 @@ use quarry_models::history::{Reply, Request};
 use quarry_tests::{
     Seed, Signal, TestCluster,
     cluster::{DIRECTORY, SHARD},
-    rounds::rounds,
+    rounds::slow_rounds,
     seed::pattern,
     soon,
     wait::TIMEOUT,
@@ -18,6 +18,7 @@ use std::sync::{
 use tokio::task::JoinHandle;
 
 const KILLS: usize = 20;
+const QUICK_KILLS: usize = 10;
 /// Writes that must be acknowledged between two kills.
 const BETWEEN: u64 = 10;
 /// Number of keys that are replaced continuously.
@@ -146,12 +147,12 @@ impl Recorder {
 /// Detects lost values if a leader acknowledges before a quorum has synced, stale reads without the read index, and
 /// duplicate creates if a shard forgets commit outcomes.
 #[tokio::test]
-async fn history_stays_linearizable_across_twenty_leader_kills() {
+async fn history_stays_linearizable_across_leader_kills() {
     let mut cluster = TestCluster::start().await;
     let (client, blocks) = cluster.namespace().await;
     let work = Workload::start(&cluster, &blocks.info().name).await;
     work.wait_for_more(BETWEEN).await;
-    for kill in 0..rounds(KILLS) {
+    for kill in 0..slow_rounds(QUICK_KILLS, KILLS) {
         let group = if kill % 5 == 4 { DIRECTORY } else { SHARD };
         let leader = cluster.leader(group, TIMEOUT).await.unwrap();
         cluster.kill(leader, Signal::KILL).await.unwrap();

@@ -1,7 +1,7 @@
 //! Two writers and a reader on one key (*Linearizable*, *No partial copies*).
 
 use quarry_client::{Namespace, PutError, PutMode, Value};
-use quarry_tests::{Seed, TestCluster, rounds::rounds, seed::pattern};
+use quarry_tests::{Seed, TestCluster, rounds::slow_rounds, seed::pattern};
 use quarry_wire::version::Version;
 use std::{
     collections::BTreeSet,
@@ -13,6 +13,7 @@ use std::{
 
 const KEY: &str = "contested";
 const ROUNDS: usize = 1_000;
+const QUICK_ROUNDS: usize = 300;
 /// Interval of the rounds in which both writers also replace the value.
 const REPLACED_EVERY: usize = 5;
 
@@ -129,7 +130,7 @@ async fn racing_creates_have_one_winner_and_reads_are_monotonic() {
     let mut acknowledged = BTreeSet::new();
     let mut wins = [0, 0];
     let mut left = None;
-    let count = rounds(ROUNDS);
+    let count = slow_rounds(QUICK_ROUNDS, ROUNDS);
     for round in 1..=count {
         progress.advance(round, KeyState::Changing);
         let created = race(&mut seed, &writers, round, 0, PutMode::Create).await;

@@ -1,7 +1,7 @@
 //! Repeated restarts of a data node under read load (*No wrong value*, *Epochs are monotonic*).
 
 use quarry_client::{Namespace, PutItem};
-use quarry_tests::{Member, Seed, Signal, TestCluster, rounds::rounds, seed::pattern, soon, wait::TIMEOUT};
+use quarry_tests::{Member, Seed, Signal, TestCluster, rounds::slow_rounds, seed::pattern, soon, wait::TIMEOUT};
 use quarry_wire::{
     ids::{RegionId, RegionIndex},
     key::Key,
@@ -13,6 +13,7 @@ use std::sync::{
 use tokio::task::JoinHandle;
 
 const RESTARTS: usize = 20;
+const QUICK_RESTARTS: usize = 4;
 const VALUES: usize = 200;
 const BYTES: usize = 30_000;
 const RESTARTED: Member = Member::Data(101);
@@ -93,7 +94,7 @@ async fn data_node_restarts_fail_no_read_of_a_value_with_a_live_copy() {
     let raw = cluster.raw().await;
     let region = RegionId { node: RESTARTED.node(), index: RegionIndex(0) };
     let mut incarnation = raw.record(region).await.incarnation;
-    for round in 0..rounds(RESTARTS) {
+    for round in 0..slow_rounds(QUICK_RESTARTS, RESTARTS) {
         // Alternate between a crash and a graceful shutdown.
         let signal = if round % 2 == 0 { Signal::KILL } else { Signal::TERM };
         cluster.kill(RESTARTED, signal).await.unwrap();

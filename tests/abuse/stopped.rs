@@ -6,7 +6,7 @@ use quarry_tests::{
     cluster::create_namespace,
     eventually,
     raw::{GrantParams, Granted, RawWriter},
-    rounds::rounds,
+    rounds::slow_rounds,
     seed::pattern,
     soon,
     victim::Victim,
@@ -21,10 +21,11 @@ use std::{collections::BTreeMap, ops::Range, time::Duration};
 use tokio::{task::JoinSet, time::Instant};
 
 const NODE: NodeId = NodeId(101);
-/// The test runs this many batches of `WRITERS` stopped writers.
+/// The long form runs multiples of this many batches of `WRITERS` stopped writers.
 const BATCHES: usize = 5;
+/// One batch expires, and one is sealed.
+const QUICK_BATCHES: usize = 2;
 const WRITERS: usize = 10;
-const _: () = assert!(BATCHES * WRITERS == 50);
 /// One slot fills the slab and is written in one operation.
 const SLOT: u32 = 32 << 20;
 const SLAB: u64 = SLOT as u64;
@@ -208,7 +209,7 @@ async fn stopped_writer_cannot_reach_a_regranted_slab() {
     let record = raw.record(RegionId { node: NODE, index: RegionIndex(0) }).await;
     let mut fixture = Fixture { cluster, raw, namespace: blocks.info().id, record, byte: 0 };
     let mut payload = pattern(Seed::draw().bits(), SLOT as usize);
-    let batches = rounds(BATCHES);
+    let batches = slow_rounds(QUICK_BATCHES, BATCHES);
     for batch in 0..batches {
         // The first batch lets its grants expire. The others seal them.
         let expires = batch % BATCHES == 0;

@@ -11,3 +11,9 @@ pub fn rounds(usual: usize) -> usize {
         times.parse().ok().filter(|times| *times > 0).expect("QUARRY_ABUSE_TIMES is a number above zero");
     usual * times
 }
+
+/// Returns `quick`, or `rounds(usual)` if `QUARRY_ABUSE_TIMES` is set. It suits rounds that each take seconds.
+#[must_use]
+pub fn slow_rounds(quick: usize, usual: usize) -> usize {
+    if std::env::var_os("QUARRY_ABUSE_TIMES").is_some() { rounds(usual) } else { quick }
+}
