@@ -35,7 +35,7 @@ func Example() {
 	// true
 }
 
-func ExampleObjects_hostWrite() {
+func ExampleObjects_putFile() {
 	ctx, objects := context.Background(), quarrytest.New(quarry.NamespaceOptions{})
 
 	file, err := os.Open("go.mod")
@@ -43,7 +43,7 @@ func ExampleObjects_hostWrite() {
 		log.Fatal(err)
 	}
 	defer file.Close()
-	stat, err := objects.HostWrite(ctx, "head", file, 0, 6, quarry.PutOptions{Upload: quarry.UploadManual})
+	stat, err := objects.PutFile(ctx, "head", file, 0, 6, quarry.PutOptions{Upload: quarry.UploadManual})
 	fmt.Println(stat.Size, stat.State, err)
 	// Output: 6 manual <nil>
 }

@@ -17,9 +17,9 @@ type Objects interface {
 	// Over the Unix socket, size may be ToEnd. Put retries only if body is an io.Seeker, or is still unread.
 	Put(ctx context.Context, key string, body io.Reader, size int64, options PutOptions) (Stat, error)
 
-	// HostWrite is Put for size bytes, or ToEnd, of a regular file or memfd. It hands the descriptor to the gateway, so
+	// PutFile is Put for size bytes, or ToEnd, of a regular file or memfd. It hands the descriptor to the gateway, so
 	// it needs the Unix socket. The file must not change during the call, and keeps its position.
-	HostWrite(ctx context.Context, key string, file *os.File, offset, size int64, options PutOptions) (Stat, error)
+	PutFile(ctx context.Context, key string, file *os.File, offset, size int64, options PutOptions) (Stat, error)
 
 	// Persist starts an upload that waits or has failed, and returns once the origin has the object.
 	// It waits at most an hour. The upload continues after that, and after the end of ctx.
@@ -52,10 +52,8 @@ const (
 
 // PutOptions are the options of a put. Zero values mean the defaults of the namespace.
 type PutOptions struct {
-	Copies int // 1 to 3
-	Upload Upload
-	// Hold is another name for TTL, which takes precedence.
-	Hold        time.Duration
+	Copies      int // 1 to 3
+	Upload      Upload
 	ContentType string
 	// Metadata has names and values in ASCII. Names are folded to lower case.
 	Metadata map[string]string
@@ -72,11 +70,11 @@ type PutOptions struct {
 	TTL time.Duration
 }
 
-// PutFile is Put for size bytes, or ToEnd, of a regular file or memfd. It calls objects.HostWrite.
+// PutFile calls objects.PutFile.
 func PutFile(
 	ctx context.Context, objects Objects, key string, file *os.File, offset, size int64, options PutOptions,
 ) (Stat, error) {
-	return objects.HostWrite(ctx, key, file, offset, size, options)
+	return objects.PutFile(ctx, key, file, offset, size, options)
 }
 
 // State says how far the upload of an object is. It is empty if only the origin knows the object.
@@ -108,7 +106,7 @@ type Stat struct {
 	// Detail is the last error of the upload.
 	Detail string
 	Copies int
-	// HoldLeft is the rest of the hold, or zero.
+	// HoldLeft is the rest of the TTL, or zero.
 	HoldLeft time.Duration
 	// Only Stat and Get set ContentType and Metadata.
 	ContentType string

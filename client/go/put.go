@@ -24,7 +24,7 @@ func (n *namespace) Put(ctx context.Context, key string, body io.Reader, size in
 	return call.store(ctx, options)
 }
 
-func (n *namespace) HostWrite(
+func (n *namespace) PutFile(
 	ctx context.Context, key string, file *os.File, offset, size int64, options PutOptions,
 ) (Stat, error) {
 	size, err := rules.Window(file, offset, size)
@@ -32,9 +32,9 @@ func (n *namespace) HostWrite(
 		err = errors.New("PutFile needs Config.Socket")
 	}
 	if err != nil {
-		return Stat{}, invalid("host write", key, err)
+		return Stat{}, invalid("put file", key, err)
 	}
-	call := n.call("host write", http.MethodPut, key)
+	call := n.call("put file", http.MethodPut, key)
 	call.file = file
 	call.header.Set("X-Quarry-Host-Offset", fmt.Sprint(offset))
 	call.header.Set("X-Quarry-Host-Length", fmt.Sprint(size))
@@ -53,7 +53,7 @@ func (c *call) store(ctx context.Context, options PutOptions) (Stat, error) {
 	return storedStat(c.key, header), nil
 }
 
-// Gateways of earlier releases take a marker's names only in a header, and limit all headers to 64 KiB.
+// Headers have a limited size, so a longer list of a marker's names travels in the body.
 const namesInHeaderBytesMax = 63 << 10
 
 // addNames makes the object a marker. It follows the other headers, because they share the limit.
@@ -88,15 +88,13 @@ func (o PutOptions) encode(header http.Header) error {
 	}
 	set(o.Copies != 0, "X-Quarry-Copies", o.Copies)
 	set(o.Upload != "", "X-Quarry-Upload", o.Upload)
-	ttl := rules.TTL(o.TTL, o.Hold)
-	// Older gateways know only this name of the header.
-	set(ttl != 0, "X-Quarry-Hold-Ms", milliseconds(ttl))
+	set(o.TTL != 0, "X-Quarry-Ttl-Ms", milliseconds(o.TTL))
 	set(o.WaitForOrigin != 0, "X-Quarry-Wait-Ms", milliseconds(o.WaitForOrigin))
 	set(o.ContentType != "", "Content-Type", o.ContentType)
 	set(o.IfAbsent, "If-None-Match", "*")
 	set(o.IfETag != "", "If-Match", `"`+o.IfETag+`"`)
 	return rules.First(err, rules.Conditions(o.IfAbsent, o.IfETag), rules.Names(len(o.After)),
-		rules.Options(o.Copies, string(o.Upload), ttl, o.WaitForOrigin, o.ContentType))
+		rules.Options(o.Copies, string(o.Upload), o.TTL, o.WaitForOrigin, o.ContentType))
 }
 
 // milliseconds rounds up, so that a short time does not become none.

@@ -147,10 +147,8 @@ pub enum NamespaceError {
         /// Why one of them waits; may be empty.
         detail: String,
     },
-    /// The cluster has an older state version.
-    #[error(
-        "the cluster cannot change, clear or delete namespaces yet: update its nodes and run raft-admin finish-upgrade"
-    )]
+    /// The change needs a state version that the cluster has not entered.
+    #[error("the cluster cannot make this change yet: update its nodes and run raft-admin finish-upgrade")]
     UpgradeUnfinished,
 }
 

@@ -58,9 +58,11 @@ pub use client::{
     builder::ClientBuilder,
     manage::{NamespaceChange, Unuploaded},
 };
+// For Quarry's own tools and tests.
+#[doc(hidden)]
+pub use config::host::{Clock, Entropy, SystemClock, SystemEntropy};
 pub use config::{
     cluster::{Cluster, ClusterError, Tls},
-    host::{Clock, Entropy, SystemClock, SystemEntropy},
     locality::Locality,
     options::{Options, with_deadline},
 };

@@ -70,6 +70,7 @@ pub struct HedgeStats {
 
 impl Stats {
     /// The number of RPC attempts across all methods.
+    #[doc(hidden)]
     #[must_use]
     pub fn control_calls_total(&self) -> u64 {
         self.control_calls.values().sum()

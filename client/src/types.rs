@@ -132,7 +132,7 @@ pub struct Status {
     pub journaled: Vec<JournaledCopy>,
     /// The nodes that have a copy in memory.
     pub resident: Vec<NodeId>,
-    /// The time until the value is removed, if it was put with a [hold](crate::PutOptions::hold).
+    /// The time until the value is removed, if it was put with a [TTL](crate::PutOptions::ttl).
     pub hold_left: Option<Duration>,
 }
 

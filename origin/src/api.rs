@@ -57,9 +57,9 @@ pub trait Origin: fmt::Debug + Send + Sync {
     /// Discards the staged parts where the origin can. Idempotent.
     fn abort<'a>(&'a self, upload: &'a Upload) -> Reply<'a, ()>;
 
-    /// Deletes the object that [`Origin::head`] found, and no other. Sends the request once, like [`Origin::commit`].
+    /// Deletes the object if it still has this ETag. Sends the request once, like [`Origin::commit`].
     /// An origin with versioning keeps the object as an earlier version.
-    fn delete<'a>(&'a self, key: &'a ObjectKey, found: Revision<'a>, not_after: OriginTime) -> BoxFuture<'a, Change>;
+    fn delete<'a>(&'a self, key: &'a ObjectKey, etag: &'a str, not_after: OriginTime) -> BoxFuture<'a, Change>;
 }
 
 /// Milliseconds since 1970 by the origin's clock.
@@ -80,8 +80,6 @@ pub struct HeadReply {
 pub struct Stored {
     /// Changes when the object's bytes do.
     pub etag: String,
-    /// Always `None`. With an ID, the shard leader would assume that a late delete cannot affect another object.
-    pub version_id: Option<String>,
     /// Its length in bytes.
     pub length: u64,
     /// Empty if it has none.
@@ -94,15 +92,6 @@ pub struct Stored {
     pub metadata: Metadata,
     /// When it was last changed, if the origin says so.
     pub modified: Option<OriginTime>,
-}
-
-/// The condition of a delete, from [`Stored`].
-#[derive(Clone, Copy, Debug)]
-pub struct Revision<'a> {
-    /// The object's ETag.
-    pub etag: &'a str,
-    /// As in [`Stored::version_id`].
-    pub version_id: Option<&'a str>,
 }
 
 /// Which keys to list.

@@ -8,8 +8,7 @@ mod create_once;
 pub(crate) use create_once::creates_once;
 
 use crate::{
-    Change, FailureKind, HeadReply, ListRequest, Origin, OriginError, OriginTime, Part, Revision, Upload,
-    common::random,
+    Change, FailureKind, HeadReply, ListRequest, Origin, OriginError, OriginTime, Part, Upload, common::random,
 };
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
@@ -140,8 +139,7 @@ async fn read(origin: &dyn Origin, upload: &Upload) -> Result<(), OriginError> {
 async fn delete(origin: &dyn Origin, key: &ObjectKey) -> Result<(), OriginError> {
     let head = origin.head(key).await?;
     let Some(found) = &head.object else { return Ok(()) };
-    let revision = Revision { etag: &found.etag, version_id: found.version_id.as_deref() };
-    done(origin.delete(key, revision, not_after(&head)).await, "the probe changed")
+    done(origin.delete(key, &found.etag, not_after(&head)).await, "the probe changed")
         .map_err(|error| error.kind.because(format!("{error}; the object {key} may remain")))
 }
 

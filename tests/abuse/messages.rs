@@ -384,6 +384,7 @@ async fn directory_accepts_no_mutated_certificate_or_region_record() {
         boot: Bytes::from_static(&[9; 16]),
         // The leader probes a registered address, so no mutation of this one may name a host.
         address: " ".repeat(11),
+        instance: u64::from_le_bytes([9; 8]),
         ..Default::default()
     };
     let responses = send_mutants(&directory, "/quarry.v1.Registry/RegisterRegion", &register, &mut seed).await;

@@ -187,7 +187,7 @@ async fn puts_with_lost_replies_apply_once_and_leak_no_memory() {
     let theirs = client.namespace(&blocks.info().name).await.unwrap();
     let mut number = 0;
     for round in 0..rounds(2) {
-        for method in ["Grant", "Arm", "Commit", "Confirm", "Publish", "Resolve"] {
+        for method in ["GrantWith", "Arm", "Commit", "Confirm", "Publish", "Resolve"] {
             let (lost, _) = lose(&relays, method, 2);
             let keys: Vec<Key> = (0..8).map(|it| Key::new(format!("{method}-{round}-{it}")).unwrap()).collect();
             let items = keys.iter().map(|key| PutItem::create(key.clone(), pattern(number, BYTES))).collect();
@@ -281,12 +281,12 @@ async fn mutated_replies_never_yield_a_wrong_value() {
     let brief = Duration::from_secs(4);
     let mut number = 0;
     for (method, times) in
-        [("Resolve", 150), ("Grant", 20), ("Arm", 12), ("Commit", 50), ("Confirm", 30), ("Publish", 30)]
+        [("Resolve", 150), ("GrantWith", 20), ("Arm", 12), ("Commit", 50), ("Confirm", 30), ("Publish", 30)]
     {
         let (mut right, mut failed, mut changed) = (0, 0, 0);
         let mut theirs = client(&relays, brief).await.namespace(&blocks.info().name).await.unwrap();
         for time in 0..rounds(times) {
-            if time % 10 == 0 || matches!(method, "Grant" | "Arm") {
+            if time % 10 == 0 || matches!(method, "GrantWith" | "Arm") {
                 // A new client has no slab, region record or cached verification.
                 relays.clear_filter();
                 theirs = client(&relays, brief).await.namespace(&blocks.info().name).await.unwrap();
@@ -378,7 +378,7 @@ async fn a_retried_page_counts_as_stored_only_if_its_source_still_has_those_byte
             let outcomes = vec![v1::CommitOutcome { code: Code::GrantExpired.into(), ..Default::default() }];
             Delivery::Changed(prost::Message::encode_to_vec(&v1::CommitReply { outcomes, applied_ms: 0 }).into())
         });
-        let result = objects.host_write(key, &file, 0..7).await;
+        let result = objects.put_file(key, &file, 0..7).await;
         assert!(commits.load(Ordering::SeqCst) >= 2);
         let stored = objects.get(key).await.unwrap();
         if key == "same" {

@@ -4,7 +4,7 @@ use quarry_client::{Buffers, Client, Namespace, PutItem};
 use quarry_tests::{
     Seed, TestCluster,
     cluster::{create_namespace, small},
-    rounds::rounds,
+    rounds::slow_rounds,
     seed::pattern,
     soon,
 };
@@ -23,6 +23,7 @@ use std::{
 use tokio::{process::Command, task::JoinHandle};
 
 const ROTATIONS: usize = 20;
+const QUICK_ROTATIONS: usize = 4;
 const REGIONS: usize = 8;
 const VALUES: usize = 100;
 const BYTES: usize = 8_000;
@@ -163,7 +164,7 @@ async fn rotations_fail_no_get_and_invalidate_the_old_read_key() {
         reader.wait_for_more(GETS).await;
     }
     let mut epochs = [1, 1];
-    for round in 0..rounds(ROTATIONS) {
+    for round in 0..slow_rounds(QUICK_ROTATIONS, ROTATIONS) {
         let node = NodeId(101 + (round % 2) as u64);
         let region = RegionId { node, index: RegionIndex(0) };
         // Use a new endpoint per round: a used one would keep this process's shared fabric thread busy.

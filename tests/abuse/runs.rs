@@ -52,9 +52,12 @@ impl Engine {
     }
 
     fn change_bytes(&self, change: impl Fn(&[u8]) -> Bytes + Send + Sync + 'static) {
-        self.relays.set_filter(move |method, reply| match v1::LookupReply::decode(reply.clone()) {
-            Ok(reply) if method == "Lookup" && !reply.runs.is_empty() => {
-                Delivery::Changed(v1::LookupReply { runs: change(&reply.runs), ..reply }.encode_to_vec().into())
+        self.relays.set_filter(move |method, reply| match v1::LookupShardsReply::decode(reply.clone()) {
+            Ok(mut reply) if method == "LookupShards" => {
+                for item in reply.items.iter_mut().flat_map(|item| &mut item.reply).filter(|it| !it.runs.is_empty()) {
+                    item.runs = change(&item.runs);
+                }
+                Delivery::Changed(reply.encode_to_vec().into())
             }
             _ => Delivery::Passed,
         });

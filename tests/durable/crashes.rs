@@ -4,8 +4,11 @@ use crate::support::{
     FIRST, SECOND, Setup, assert_values, crash, delete_all, durable, key, kill_all, lose_disk, put_all, wait_for_pages,
     wait_until_replicated,
 };
-use quarry_client::{Namespace, PutError, PutMode};
-use quarry_tests::{Seed, TestCluster, rounds::rounds, seed::pattern, soon, strace::Strace, wait::TIMEOUT};
+use quarry_client::{Namespace, NamespaceSpec, PutError, PutMode};
+use quarry_tests::{
+    Member, Seed, Signal, TestCluster, cluster::SHARD, rounds::rounds, seed::pattern, soon, strace::Strace,
+    wait::TIMEOUT,
+};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex},
@@ -175,4 +178,17 @@ async fn values_that_compaction_moved_survive_a_crash() {
     crash(&mut cluster).await;
     assert_values(&values, kept.into_keys(), BYTES).await;
     wait_for_pages(&cluster, 16).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_first_durable_namespace_survives_the_loss_of_the_leader() {
+    let mut cluster = Setup { change: |spec| spec.metas = 3, ..Setup::default() }.start().await;
+    assert_eq!(cluster.status(Member::Meta(1)).await.unwrap().durable, [], "the shard has no catalog");
+    let client = cluster.patient_client().await;
+    let leader = cluster.leader(SHARD, TIMEOUT).await.unwrap();
+    let spec = NamespaceSpec::durable("first");
+    let values = client.create_namespace(spec).await.unwrap();
+    cluster.kill(leader, Signal::KILL).await.unwrap();
+    put_all(&values, 0..4, 3_000).await;
+    durable(&cluster, 2).await;
 }

@@ -90,7 +90,7 @@ async fn a_value_is_removed_and_counted_when_its_hold_ends() {
     let cluster = Setup::default().start().await;
     let (_client, values) = durable(&cluster, 2).await;
     for (number, seconds) in [(0, 1), (1, 3_600)] {
-        let held = values.with_put_options(PutOptions::default().hold(Duration::from_secs(seconds)));
+        let held = values.with_put_options(PutOptions::default().ttl(Duration::from_secs(seconds)));
         put_all(&held, number..number + 1, 100).await;
     }
     wait_for_census(&cluster, "one value has expired", |census| (census.values, census.expired) == (1, 1)).await;

@@ -230,9 +230,9 @@ async fn evict_some(blocks: &BlockClient, namespace: &str, watched: Range<u64>, 
     panic!("nothing was evicted");
 }
 
-/// Waits until the leader has served `calls` of `Lookup`.
+/// Waits until the leader has served `calls` of `LookupShards`.
 async fn await_lookups(cluster: &TestCluster, calls: f64) {
-    let method = [("method", "/quarry.v1.Control/Lookup")];
+    let method = [("method", "/quarry.v1.Control/LookupShards")];
     soon("the touch", async || (metric(cluster, "quarry_rpc_requests_total", &method).await >= calls).then_some(()))
         .await;
 }

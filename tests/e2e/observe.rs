@@ -145,7 +145,7 @@ async fn request_id_appears_in_client_coordinator_and_leader_logs() {
         })
     };
     eventually(TIMEOUT, "the leader logged grant and publish", async || {
-        let both = ["/quarry.v1.Control/Grant", "/quarry.v1.Control/Publish"];
+        let both = ["/quarry.v1.Durability/GrantWith", "/quarry.v1.Control/Publish"];
         both.into_iter().all(|method| logged(leader, method)).then_some(())
     })
     .await;

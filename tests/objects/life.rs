@@ -126,7 +126,7 @@ async fn without_an_origin_an_object_stays_until_its_delete_or_the_end_of_its_ho
     let client = rig.client().await;
     let objects = client.create_objects(ObjectsSpec::new(fresh_name("local"))).await.unwrap();
     assert_eq!(objects.put("kept", "bytes").await.unwrap().state, Some(UploadState::Never));
-    objects.with_options(ObjectOptions::new().hold(Duration::from_millis(300))).put("held", "bytes").await.unwrap();
+    objects.with_options(ObjectOptions::new().ttl(Duration::from_millis(300))).put("held", "bytes").await.unwrap();
     quarry_tests::soon("the hold ends", async || objects.stat("held").await.unwrap().is_none().then_some(())).await;
     assert_eq!(objects.get("kept").await.unwrap().unwrap(), "bytes");
     assert_eq!(objects.delete("kept").await.unwrap(), Deletion::Done);

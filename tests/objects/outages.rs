@@ -57,7 +57,7 @@ async fn uploads_outlast_an_outage_and_resume_by_themselves() {
 async fn a_put_during_an_outage_keeps_its_pages_beyond_its_hold_and_a_clash_becomes_a_conflict() {
     let rig = Rig::shared().await;
     let check = async |backend| {
-        let site = rig.site_with(backend, |spec| spec.hold(Duration::from_millis(1))).await;
+        let site = rig.site_with(backend, |spec| spec.ttl(Duration::from_millis(1))).await;
         site.store.put("taken", "theirs").await;
         site.store.set_down(true);
         // A put with a short timeout does not wait for the origin, and shows the outage to the following ones.
@@ -121,7 +121,7 @@ async fn create_without_check(rig: &Rig, name: &str, origin: OriginUrl) {
 async fn a_hold_that_ends_in_an_outage_leaves_an_expired_object_and_an_alarm() {
     let rig = Setup::with_clouds().await.start().await;
     let check = async |backend| {
-        let site = rig.site_with(backend, |spec| spec.hold(Duration::from_secs(1))).await;
+        let site = rig.site_with(backend, |spec| spec.ttl(Duration::from_secs(1))).await;
         let mut writer = site.objects.create("key").await.unwrap();
         writer.write(b"never arrives").await.unwrap();
         site.store.set_down(true);
@@ -139,7 +139,7 @@ async fn a_hold_that_ends_in_an_outage_leaves_an_expired_object_and_an_alarm() {
     soon("an alarm is logged", async || rig.logs().contains("objects expired").then_some(())).await;
     for site in sites {
         assert_eq!(site.objects.delete("key").await.unwrap(), Deletion::Done);
-        site.put_with("key", SMALL, ObjectOptions::new().hold(PATIENCE)).await;
+        site.put_with("key", SMALL, ObjectOptions::new().ttl(PATIENCE)).await;
         site.assert_uploads("key", SMALL).await;
     }
 }
@@ -153,13 +153,13 @@ async fn a_hold_that_ends_during_an_upload_waits_for_it() {
         for seconds in [1, 2, 4, 8, 16, 32] {
             let (key, hold) = (&format!("held-{seconds}"), Duration::from_secs(seconds));
             let trap = site.store.trap(Step::Stage, key);
-            site.put_with(key, ONE_PART, ObjectOptions::new().hold(hold)).await;
+            site.put_with(key, ONE_PART, ObjectOptions::new().ttl(hold)).await;
             let stage = tokio::select! {
                 stage = trap.sprung() => stage,
                 _ = site.wait_for(key, UploadState::Expired) => continue,
             };
             // A hold of the same length that starts later shows that the shard has dealt with the first.
-            site.put_with("clock", 1, ObjectOptions::new().hold(hold).upload(UploadMode::Manual)).await;
+            site.put_with("clock", 1, ObjectOptions::new().ttl(hold).upload(UploadMode::Manual)).await;
             site.wait_for("clock", UploadState::Expired).await;
             let stat = site.stat(key).await;
             // If the held request has timed out, another holder has finished the upload.

@@ -69,7 +69,7 @@ async fn an_abort_after_the_publish_costs_no_page() {
 }
 
 #[tokio::test]
-async fn a_host_write_stores_a_window_of_a_memfd() {
+async fn put_file_stores_a_window_of_a_memfd() {
     const LENGTH: usize = PAGE + SMALL;
     let rig = Rig::shared().await;
     let site = rig.site(Backend::Folder).await;
@@ -77,8 +77,8 @@ async fn a_host_write_stores_a_window_of_a_memfd() {
     file.write_all(&[&b"before"[..], &content("key", LENGTH), b"after"].concat()).unwrap();
     let end = 6 + LENGTH as u64;
 
-    assert_fails!(site.objects.host_write("key", &file, 6..end + 6).await, ObjectError::Source(_));
-    site.objects.host_write("key", &file, 6..end).await.unwrap();
+    assert_fails!(site.objects.put_file("key", &file, 6..end + 6).await, ObjectError::Source(_));
+    site.objects.put_file("key", &file, 6..end).await.unwrap();
     file.set_len(0).unwrap();
     site.assert_reads("key", LENGTH).await;
     site.assert_uploads("key", LENGTH).await;

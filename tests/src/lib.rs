@@ -9,6 +9,7 @@ pub mod cluster;
 pub mod memory;
 pub mod network;
 pub mod raw;
+mod raw_messages;
 pub mod relay;
 pub mod rounds;
 pub mod seed;

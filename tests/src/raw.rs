@@ -1,15 +1,15 @@
 //! A low-level client that exposes each protocol step (grant, arm, `fi_write`, commit, resolve, `fi_read`), so that
 //! tests can skip, repeat or forge it.
 
+pub use crate::raw_messages::{Armed, Framed, GrantParams, Granted};
 use crate::{
     calls::{self, CallFailure, CallResult, at_leader, id_bytes},
     cluster::SHARD,
+    raw_messages::Messages,
     seed,
     wait::soon,
 };
 use bytes::Bytes;
-use quarry_bench::raw::Messages;
-pub use quarry_bench::raw::{Armed, Framed, GrantParams, Granted};
 use quarry_fabric::{
     ClientEndpoint, EndpointConfig, FabricAddress, LocalBuffer, Memory, OperationError, Provider, RemoteSpan,
 };

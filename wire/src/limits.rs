@@ -104,10 +104,10 @@ pub const PROVIDER_NAME_BYTES_MAX: usize = 16;
 pub const LABEL_BYTES_MAX: usize = 64;
 /// Longest namespace name, in bytes.
 pub const NAMESPACE_NAME_BYTES_MAX: usize = 64;
-/// The oldest protocol version that this build supports.
+/// The oldest protocol version that this build supports. Every release up to 0.4.0 has only version 1.
 pub const PROTOCOL_MIN: u32 = 1;
 /// The newest protocol version that this build supports.
-pub const PROTOCOL_MAX: u32 = 1;
+pub const PROTOCOL_MAX: u32 = 2;
 
 // A lane must outlive the longest grant armed on it, or a healthy writer would be cut off.
 const _: () = assert!(LANE_LIFE_MAX.as_secs() >= LANE_OPEN_TO_NEW.as_secs() + GRANT_TTL_MAX.as_secs());
@@ -120,7 +120,7 @@ const _: () =
     assert!(PIN_KEY_BYTES_MAX + KEYS_PER_PIN_MAX * 4 + 256 <= COMMAND_BYTES_MAX && PIN_KEY_BYTES_MAX >= KEY_BYTES_MAX);
 // One client must not be able to exhaust a shard's pins.
 const _: () = assert!(PINS_PER_OWNER_MAX < PINS_PER_SHARD_MAX);
-// Lookups take half of the pinned slots, and the rest must admit every pin that older builds did.
+// Lookups take half of the pinned slots, and the rest must admit every pin of a replayed entry.
 const _: () = assert!((OLD_PINS_PER_SHARD_MAX * KEYS_PER_PIN_MAX) as u64 <= PINNED_SLOTS_MAX / 2);
 // The smallest extent must hold the longest header and some payload.
 const _: () =

@@ -62,15 +62,15 @@ func (f *Fake) Put(
 	return f.put(ctx, "put", key, body, size, options)
 }
 
-// HostWrite implements [quarry.Objects].
-func (f *Fake) HostWrite(
+// PutFile implements [quarry.Objects].
+func (f *Fake) PutFile(
 	ctx context.Context, key string, file *os.File, offset, size int64, options quarry.PutOptions,
 ) (quarry.Stat, error) {
 	size, err := rules.Window(file, offset, size)
-	if err := check(ctx, "host write", key, err); err != nil {
+	if err := check(ctx, "put file", key, err); err != nil {
 		return quarry.Stat{}, err
 	}
-	return f.put(ctx, "host write", key, io.NewSectionReader(file, offset, size), size, options)
+	return f.put(ctx, "put file", key, io.NewSectionReader(file, offset, size), size, options)
 }
 
 func (f *Fake) put(
@@ -136,14 +136,14 @@ func (f *Fake) describe(key string, size int64, o quarry.PutOptions) (*object, e
 	if o.ContentType != "" {
 		fresh.stat.ContentType = o.ContentType
 	}
-	if ttl := rules.TTL(o.TTL, o.Hold); ttl != 0 {
-		fresh.holdEnd = time.Now().Add(ttl)
+	if o.TTL != 0 {
+		fresh.holdEnd = time.Now().Add(o.TTL)
 	}
 	if size < quarry.ToEnd {
 		err = fmt.Errorf("found the size %d", size)
 	}
 	return fresh, rules.First(err, rules.NewKey(key), rules.Conditions(o.IfAbsent, o.IfETag), rules.Names(len(o.After)),
-		rules.Options(o.Copies, string(o.Upload), rules.TTL(o.TTL, o.Hold), o.WaitForOrigin, o.ContentType))
+		rules.Options(o.Copies, string(o.Upload), o.TTL, o.WaitForOrigin, o.ContentType))
 }
 
 func (f *Fake) refuse(old *object, options quarry.PutOptions) error {

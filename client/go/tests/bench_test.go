@@ -33,9 +33,9 @@ func measure(b *testing.B, route string, store func(quarry.Objects, *os.File, in
 	b.StopTimer()
 }
 
-func BenchmarkHostWrite(b *testing.B) {
+func BenchmarkPutFile(b *testing.B) {
 	measure(b, "socket", func(objects quarry.Objects, file *os.File, size int64, options quarry.PutOptions) error {
-		return errorOf(objects.HostWrite(ctx, "key", file, 0, size, options))
+		return errorOf(objects.PutFile(ctx, "key", file, 0, size, options))
 	})
 }
 

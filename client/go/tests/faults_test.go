@@ -94,7 +94,7 @@ func TestAMissingSocketIsNoMissingObject(t *testing.T) {
 	objects := must(quarry.New(quarry.Config{Socket: filepath.Join(t.TempDir(), "none"), RetryFor: -1})).Objects("name")
 	file := must(os.Open("faults_test.go"))
 	defer file.Close()
-	for _, err := range []error{errorOf(objects.Stat(ctx, "key")), errorOf(objects.HostWrite(ctx, "key", file, 0, 1, plain))} {
+	for _, err := range []error{errorOf(objects.Stat(ctx, "key")), errorOf(objects.PutFile(ctx, "key", file, 0, 1, plain))} {
 		fails(t, err, quarry.ErrUnavailable)
 		equal(t, errors.Is(err, quarry.ErrNotFound), false)
 	}

@@ -44,7 +44,7 @@ func get(objects quarry.Objects, key string, options quarry.GetOptions) string {
 func TestAnObjectIsReadBackWholeAndInRanges(t *testing.T) {
 	each(t, once, func(t *testing.T, objects quarry.Objects) {
 		data, metadata := payload(pageBytes+1000), map[string]string{"Made_By": "a b"}
-		options := quarry.PutOptions{Copies: 1, Hold: time.Hour, ContentType: "a/b", Metadata: metadata}
+		options := quarry.PutOptions{Copies: 1, TTL: time.Hour, ContentType: "a/b", Metadata: metadata}
 		stored := must(put(objects, "large", data, options))
 		equal(t, stored.Size, int64(len(data)))
 		equal(t, get(objects, "large", whole), data)
@@ -122,7 +122,7 @@ func TestInvalidArgumentsAreRefused(t *testing.T) {
 			fails(t, errorOf(objects.Delete(ctx, key)), quarry.ErrInvalid)
 		}
 		for _, options := range []quarry.PutOptions{
-			{Copies: 4}, {Upload: "soon"}, {Hold: -1}, {IfAbsent: true, IfETag: "a"}, {ContentType: "a\r\nb"},
+			{Copies: 4}, {Upload: "soon"}, {TTL: -1}, {IfAbsent: true, IfETag: "a"}, {ContentType: "a\r\nb"},
 			{Metadata: map[string]string{"a": " b"}}, {Metadata: map[string]string{"a:b": ""}},
 			{Upload: quarry.UploadNever, WaitForOrigin: time.Second},
 		} {
@@ -141,16 +141,16 @@ func TestTheSocketTakesFilesAndStreams(t *testing.T) {
 	file := must(os.Open(path))
 	defer file.Close()
 	each(t, once, func(t *testing.T, objects quarry.Objects) {
-		equal(t, must(objects.HostWrite(ctx, "rest", file, 3, quarry.ToEnd, manual)).State, quarry.StateManual)
+		equal(t, must(objects.PutFile(ctx, "rest", file, 3, quarry.ToEnd, manual)).State, quarry.StateManual)
 		equal(t, get(objects, "rest", whole), data[3:])
 		must(quarry.PutFile(ctx, objects, "window", file, 5, 7, plain))
 		equal(t, get(objects, "window", whole), data[5:12])
 		equal(t, must(file.Seek(0, io.SeekCurrent)), 0)
-		fails(t, errorOf(objects.HostWrite(ctx, "window", file, 5, 7, plain)), quarry.ErrExists)
-		fails(t, errorOf(objects.HostWrite(ctx, "long", file, 1, int64(len(data)), plain)), quarry.ErrInvalid)
+		fails(t, errorOf(objects.PutFile(ctx, "window", file, 5, 7, plain)), quarry.ErrExists)
+		fails(t, errorOf(objects.PutFile(ctx, "long", file, 1, int64(len(data)), plain)), quarry.ErrInvalid)
 		folder := must(os.Open("."))
 		defer folder.Close()
-		fails(t, errorOf(objects.HostWrite(ctx, "folder", folder, 0, 0, plain)), quarry.ErrInvalid)
+		fails(t, errorOf(objects.PutFile(ctx, "folder", folder, 0, 0, plain)), quarry.ErrInvalid)
 
 		equal(t, must(objects.Put(ctx, "stream", strings.NewReader(data[:99]), quarry.ToEnd, plain)).Size, 99)
 		equal(t, get(objects, "stream", whole), data[:99])
@@ -159,7 +159,7 @@ func TestTheSocketTakesFilesAndStreams(t *testing.T) {
 		fails(t, errorOf(objects.Stat(ctx, "cut")), quarry.ErrNotFound)
 	}, "fake", "socket")
 	each(t, once, func(t *testing.T, objects quarry.Objects) {
-		fails(t, errorOf(objects.HostWrite(ctx, "key", file, 0, 1, plain)), quarry.ErrInvalid)
+		fails(t, errorOf(objects.PutFile(ctx, "key", file, 0, 1, plain)), quarry.ErrInvalid)
 		fails(t, errorOf(objects.Put(ctx, "key", file, quarry.ToEnd, plain)), quarry.ErrInvalid)
 	}, "tcp")
 }
@@ -212,7 +212,7 @@ func TestAMarkerHasMoreNamesThanAHeaderHolds(t *testing.T) {
 	}, "tcp")
 	each(t, once, func(t *testing.T, objects quarry.Objects) {
 		check(t, objects, func(key string, options quarry.PutOptions) (quarry.Stat, error) {
-			return objects.HostWrite(ctx, key, file, 0, 7, options)
+			return objects.PutFile(ctx, key, file, 0, 7, options)
 		})
 	}, "fake", "socket")
 }

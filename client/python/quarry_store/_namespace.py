@@ -2,7 +2,6 @@
 
 Each function with a parameter `self` defines one method, as a generator of native calls. The classes at the end get
 their methods from these, through `blocking` or `awaitable`. `single` and `checked` raise the errors among the results.
-The argument `hold` is another name for `ttl`.
 """
 
 from collections.abc import AsyncIterator, Iterable, Iterator
@@ -16,7 +15,7 @@ from ._core.buffers import Data, source, sources
 from ._core.calls import Steps, awaitable, blocking, run, step
 from ._core.link import Handle, Link
 from ._native import Call, Value
-from ._objects.options import seconds, ttl_of
+from ._objects.options import ttl_seconds
 from ._pin import AsyncPin, Pin
 
 
@@ -36,13 +35,8 @@ class Stat:
     """The data nodes that have a copy in memory."""
     journaled: list[int]
     """The data nodes that have a copy on disk."""
-    hold: float | None
-    """Another name for `ttl`."""
-
-    @property
-    def ttl(self) -> float | None:
-        """The seconds until the value is removed, if it was put with a TTL."""
-        return self.hold
+    ttl: float | None
+    """The seconds until the value is removed, if it was put with a TTL."""
 
 
 class _Base(Handle[_native.Namespace]):
@@ -76,7 +70,6 @@ def put(
     if_version: str | None = None,
     copies: int | None = None,
     ttl: float | timedelta | None = None,
-    hold: float | timedelta | None = None,
     bulk: bool = False,
     timeout: float | None = None,
 ) -> Steps[str]:
@@ -91,8 +84,7 @@ def put(
     Durable namespaces also take `copies` (1 to 3), `ttl` (remove the value after this many seconds) and `bulk` (keep
     no copy in memory).
     """
-    hold = ttl_of(ttl, hold)
-    terms = {"replace": replace, "if_version": if_version, "copies": copies, "hold": seconds(hold), "bulk": bulk}
+    terms = {"replace": replace, "if_version": if_version, "copies": copies, "ttl": ttl_seconds(ttl), "bulk": bulk}
     return single(key, (yield from step(self._native.put([key], [source(data)], terms, timeout))))
 
 
@@ -103,14 +95,12 @@ def put_many(
     replace: bool = False,
     copies: int | None = None,
     ttl: float | timedelta | None = None,
-    hold: float | timedelta | None = None,
     bulk: bool = False,
     timeout: float | None = None,
 ) -> Steps[list[str]]:
     """Stores a mapping or pairs of key and data, like `put`. Items fail independently, with `BatchError`."""
     keys, values = split(items)
-    hold = ttl_of(ttl, hold)
-    terms = {"replace": replace, "if_version": None, "copies": copies, "hold": seconds(hold), "bulk": bulk}
+    terms = {"replace": replace, "if_version": None, "copies": copies, "ttl": ttl_seconds(ttl), "bulk": bulk}
     return checked(keys, (yield from step(self._native.put(keys, sources(values), terms, timeout))))
 
 

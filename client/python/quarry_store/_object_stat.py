@@ -27,8 +27,8 @@ class ObjectStat:
     """The number of copies that the cluster keeps while it is `cached`; 0 if only the origin knows the object."""
     cached: bool
     """Whether the data nodes' journals hold its pages. Otherwise reads go to the origin."""
-    hold: float | None
-    """Another name for `ttl`."""
+    ttl: float | None
+    """The seconds until its pages are freed, if it was put with a TTL."""
     uploaded_bytes: int
     """The bytes that its upload has sent so far."""
     detail: str
@@ -37,8 +37,3 @@ class ObjectStat:
     """The user's pairs, with names in lower case. A listing of the origin has none."""
     modified: datetime | None = None
     """When its put began, or the origin's time of its last change if only the origin knows the object."""
-
-    @property
-    def ttl(self) -> float | None:
-        """The seconds until its pages are freed, if it was put with a TTL."""
-        return self.hold

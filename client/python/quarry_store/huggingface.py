@@ -21,7 +21,7 @@ from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
 from ._native import Rules
 from ._object_stat import ObjectStat
-from ._objects.options import PutOptions, Seconds, ttl_of
+from ._objects.options import PutOptions, Seconds, ttl_seconds
 from ._objects.run import Checkpoint, Run
 from .dcp._folder import METADATA, TIMEOUT, Folder, put_options, unique_name
 from .dcp._ranks import Ranks
@@ -46,7 +46,6 @@ class QuarryCallback(TrainerCallback):
         keep_every: int | None = None,
         persist_every: int | None = None,
         ttl: Seconds | None = None,
-        hold: Seconds | None = None,
         copies: int | None = None,
         timeout: float = TIMEOUT,
     ) -> None:
@@ -57,7 +56,7 @@ class QuarryCallback(TrainerCallback):
         self._run = run
         self._keep_last = keep_last
         self._keep_every = keep_every
-        self._settings = (persist_every, ttl_of(ttl, hold), copies)
+        self._settings = (persist_every, ttl_seconds(ttl), copies)
         self._timeout = timeout
         self._saved_step: int | None = None
         self._is_upload_skipped = False
@@ -106,7 +105,7 @@ class QuarryCallback(TrainerCallback):
         options = put_options(folder, step, *self._settings)
         is_needed_at_end = best == step and getattr(args, "load_best_model_at_end", False)
         if options.get("upload") == "never" and (is_needed_at_end or getattr(control, "should_training_stop", False)):
-            options.update({"upload": "auto", "hold": None})
+            options.update({"upload": "auto", "ttl": None})
         began = time.monotonic()
         seen = ranks.on_each(lambda: _files(local) if args.local_process_index == 0 else [])
         # Hosts may or may not share the folder. The first one that sees a file puts it.

@@ -12,7 +12,7 @@ use quarry_client::{
 use quarry_fabric::Provider;
 use std::{net::IpAddr, path::PathBuf, time::Duration};
 
-/// The longest timeout or hold.
+/// The longest timeout or TTL.
 const DURATION_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// Passes a key's bytes to `read`. Text is UTF-8, with Python's `surrogateescape` for other bytes.

@@ -154,7 +154,7 @@ struct Spec {
     name: String,
     durable: bool,
     copies: i128,
-    least: Option<i128>,
+    min_copies: Option<i128>,
     quota_bytes: Option<i128>,
 }
 
@@ -166,7 +166,7 @@ impl TryFrom<Spec> for NamespaceSpec {
             name: spec.name,
             class: if spec.durable { Class::Durable } else { Class::Cache },
             copies: number("copies", spec.copies)?,
-            least: spec.least.map(|it| number("min_copies", it)).transpose()?,
+            least: spec.min_copies.map(|it| number("min_copies", it)).transpose()?,
             quota_bytes: spec.quota_bytes.map(|it| number("quota_bytes", it)).transpose()?,
         })
     }

@@ -140,7 +140,7 @@ struct Terms {
     replace: bool,
     if_version: Option<String>,
     copies: Option<i128>,
-    hold: Option<f64>,
+    ttl: Option<f64>,
     bulk: bool,
 }
 
@@ -158,8 +158,8 @@ impl Terms {
         if let Some(copies) = self.copies {
             options = options.copies(arguments::number("copies", copies)?);
         }
-        if let Some(hold) = self.hold {
-            options = options.ttl(arguments::seconds("ttl", hold)?);
+        if let Some(ttl) = self.ttl {
+            options = options.ttl(arguments::seconds("ttl", ttl)?);
         }
         Ok(options)
     }
@@ -174,7 +174,7 @@ struct Stat {
     state: &'static str,
     resident: Vec<u64>,
     journaled: Vec<u64>,
-    hold: Option<f64>,
+    ttl: Option<f64>,
 }
 
 impl From<Status> for Stat {
@@ -191,7 +191,7 @@ impl From<Status> for Stat {
             },
             resident: status.resident.iter().map(|node| node.0).collect(),
             journaled: status.journaled.iter().map(|copy| copy.node.0).collect(),
-            hold: status.hold_left.map(|left| left.as_secs_f64()),
+            ttl: status.hold_left.map(|left| left.as_secs_f64()),
         }
     }
 }

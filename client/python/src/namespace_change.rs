@@ -19,7 +19,7 @@ pub(crate) fn parse(settings: &Bound<'_, PyDict>) -> PyResult<NamespaceChange> {
         change = match name.as_str() {
             "quota_bytes" => change.quota_bytes(limit()?),
             "upload" => change.upload(upload_mode(&value.extract::<String>()?)?),
-            "hold" => change.ttl(value.extract::<Option<f64>>()?.map(|ttl| seconds("ttl", ttl)).transpose()?),
+            "ttl" => change.ttl(value.extract::<Option<f64>>()?.map(|ttl| seconds("ttl", ttl)).transpose()?),
             "upload_rate" => change.upload_rate(limit()?),
             "overwrite" => change.overwrite(value.extract()?),
             "upload_parts" => change.upload_parts(number(&name, value.extract()?)?),

@@ -23,8 +23,7 @@ This page has every public name of the package `quarry_store`. The [guide](../us
 You can omit an argument that has `= value` in its signature, and any of `**options` and `**settings`.
 
 Times are in seconds, and sizes in bytes. A `timeout` of `None` stands for that of `connect`. Any call to the cluster
-can raise a `QuarryError`, such as `UnavailableError` if a node does not answer in time. The arguments `hold` and
-`least` are the original names of `ttl` and `min_copies`."""
+can raise a `QuarryError`, such as `UnavailableError` if a node does not answer in time."""
 
 TOPICS = {
     "Connections": ["_cluster.client", "_core.stats"],
@@ -138,7 +137,7 @@ def _target(member: Object | griffe.Alias) -> Object:
 
 
 def _definition(member: Object) -> Object:
-    """Follows `put = blocking(put)` and `host_write = put_file` to their function."""
+    """Follows `put = blocking(put)` to its function."""
     value = getattr(member, "value", None)
     if isinstance(value, ExprCall) and str(value.function) in ("blocking", "awaitable"):
         return _target(member.module[str(value.arguments[0])])

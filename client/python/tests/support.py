@@ -1,6 +1,5 @@
 """Faults, waiting, and the code blocks of the docs."""
 
-import hashlib
 import mmap
 import os
 import random
@@ -20,11 +19,6 @@ from quarry_store import LocalCluster
 T = TypeVar("T")
 MIB = 1 << 20
 ROOT = Path(__file__).parents[3]
-
-
-def released_head(name: bytes) -> str:
-    """The key under which releases up to 0.3 store the block of this name."""
-    return f"kv1/{hashlib.sha256(name).hexdigest()[:32]}"
 
 
 def payload(seed: object, size: int) -> bytes:

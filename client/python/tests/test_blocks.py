@@ -175,10 +175,10 @@ def test_an_adapter_leases_its_hits_unless_its_settings_say_otherwise(
         assert blocks.store(["key"], [TWO_PARTS]).wait().ok == [True]
 
         def calls_of_a_hit() -> int:
-            before = blocks.stats().connection.calls["Lookup"]
+            before = blocks.stats().connection.calls["LookupShards"]
             assert blocks.lookup(["key"]).wait().ok == [True]
             blocks.unlock(["key"])
-            return blocks.stats().connection.calls["Lookup"] - before
+            return blocks.stats().connection.calls["LookupShards"] - before
 
         # A stall adds calls.
         assert min(calls_of_a_hit() for _ in range(5)) == calls
@@ -265,7 +265,7 @@ def test_a_block_stays_locked_until_every_lookup_has_unlocked_it(blocks: BlockCl
 
 
 def lookup_calls(blocks: BlockClient) -> int:
-    return blocks.stats().connection.calls.get("Lookup", 0)
+    return blocks.stats().connection.calls.get("LookupShards", 0)
 
 
 def test_a_repeated_key_is_looked_up_once_and_locked_each_time(blocks: BlockClient) -> None:
@@ -318,7 +318,7 @@ def test_a_client_without_cpu_time_blames_itself_and_keeps_its_breaker_closed(ow
         blocks, queue = BlockClient(sys.argv[1]), Queue()
         input("connected\\n")
         queue.submit(blocks.lookup(["key"]), None)
-        while not blocks.stats().connection.calls.get("Lookup"):
+        while not blocks.stats().connection.calls.get("LookupShards"):
             time.sleep(0.001)
         print("sent", flush=True)
         queue.wait(60)

@@ -52,7 +52,7 @@ def assert_arrives(cluster: LocalCluster, objects: Objects, parts: list[ObjectSt
     assert states(objects, "run/") == {"uploaded"}
     for part in parts:
         assert (cluster.origin_folder / objects.name / part.key).read_bytes() == payload(part.key, part.size)
-    eventually(lambda: all(it.hold is None for it in objects.scan()))
+    eventually(lambda: all(it.ttl is None for it in objects.scan()))
 
 
 def test_a_step_whose_upload_is_slower_than_its_ttl_arrives(cluster: LocalCluster, client: Client) -> None:
@@ -96,7 +96,7 @@ def test_parts_expire_once_their_marker_cannot_arrive(cluster: LocalCluster, cli
     with outage(cluster, objects):
         for marker in markers:
             marker.finish()
-        eventually(lambda: not any(it.hold for it in objects.scan(cluster_only=True)))
+        eventually(lambda: not any(it.ttl for it in objects.scan(cluster_only=True)))
         assert states(objects, "") == {"manual", "pending"}
         objects.delete("done-0")
         successor.finish()
@@ -112,7 +112,7 @@ def test_a_full_quota_fails_new_puts_and_spares_a_due_step(cluster: LocalCluster
     marker = objects.create("run/done", after=[part])
     with outage(cluster, objects):
         marker.finish()
-        eventually(lambda: not any(it.hold for it in objects.scan(cluster_only=True)))
+        eventually(lambda: not any(it.ttl for it in objects.scan(cluster_only=True)))
         with pytest.raises(qs.NoSpaceError):
             objects.put("{tag}/next", bytes(10 * MIB), upload="never", timeout=3)
     assert_arrives(cluster, objects, [part])

@@ -23,7 +23,7 @@ def test_values_are_limited_cleared_and_deleted(client: Client, namespace: Names
     client.set_namespace(name, quota_bytes=None)
     namespace.put("large", bytes(MIB))
     with pytest.raises(qs.InvalidArgumentError, match="only the quota"):
-        client.set_namespace(name, hold=1)
+        client.set_namespace(name, ttl=1)
     with pytest.raises(TypeError, match="copies"):
         client.set_namespace(name, copies=3)
     assert namespace.get("large") is not None
@@ -40,9 +40,9 @@ def test_objects_that_are_not_uploaded_are_dropped_only_on_request(cluster: Loca
         async with await qs.connect_async(cluster.file, timeout=60) as client:
             name = uuid.uuid4().hex
             objects = await client.create_objects(name)
-            await client.set_namespace(name, upload="manual", hold=timedelta(days=1))
+            await client.set_namespace(name, upload="manual", ttl=timedelta(days=1))
             stat = await objects.put("key", b"data")
-            assert (stat.state, stat.hold is None) == ("manual", False)
+            assert (stat.state, stat.ttl is None) == ("manual", False)
             for call in (client.clear_namespace, client.delete_namespace):
                 with pytest.raises(qs.ConflictError, match="not uploaded"):
                     await call(name)
@@ -68,20 +68,13 @@ def test_limited_credentials_open_only_their_namespaces(
     assert namespace.get("key") is not None
 
 
-@pytest.mark.parametrize(
-    ("ttl", "min_copies", "put_file"), [("ttl", "min_copies", "put_file"), ("hold", "least", "host_write")]
-)
-def test_options_have_both_of_their_names(client: Client, ttl: str, min_copies: str, put_file: str) -> None:
+def test_the_ttl_of_a_put_replaces_that_of_its_namespace(client: Client) -> None:
     name = uuid.uuid4().hex
-    objects = client.create_objects(name, upload="manual", **{ttl: 100, min_copies: 1})
-    assert 0 < objects.put("default", b"").hold <= 100
-    client.set_namespace(name, **{ttl: timedelta(seconds=1000)})
-    assert 100 < client.objects(name).put("changed", b"").hold <= 1000
-    assert 1000 < getattr(objects, put_file)("own", __file__, **{ttl: 10_000}).hold <= 10_000
-    with pytest.raises(qs.InvalidArgumentError):
-        client.create_namespace(uuid.uuid4().hex, copies=2, **{min_copies: 3})
-    with pytest.raises(TypeError, match="only one"):
-        objects.put("both", b"", ttl=1, hold=1)
+    objects = client.create_objects(name, upload="manual", ttl=100, min_copies=1)
+    assert 0 < objects.put("default", b"").ttl <= 100
+    client.set_namespace(name, ttl=timedelta(seconds=1000))
+    assert 100 < client.objects(name).put("changed", b"").ttl <= 1000
+    assert 1000 < objects.put_file("own", __file__, ttl=10_000).ttl <= 10_000
 
 
 def test_invalid_options_are_refused_by_their_names(client: Client, namespace: Namespace) -> None:
@@ -107,10 +100,10 @@ def test_invalid_options_are_refused_by_their_names(client: Client, namespace: N
             create(uuid.uuid4().hex, copies=2, min_copies=3)
 
 
-def test_stats_have_the_remaining_ttl_under_both_names(client: Client) -> None:
+def test_stats_have_the_remaining_ttl(client: Client) -> None:
     for store in (client.create_namespace(uuid.uuid4().hex, durable=True), client.create_objects(uuid.uuid4().hex)):
         store.put("expiring", b"", ttl=100)
         store.put("lasting", b"")
         stat = store.stat("expiring")
-        assert stat.ttl == stat.hold == pytest.approx(100, abs=30)
+        assert stat.ttl == pytest.approx(100, abs=30)
         assert store.stat("lasting").ttl is None

@@ -95,12 +95,12 @@ def test_a_folder_is_listed_and_deleted_and_foreign_objects_need_the_option(obje
 
 def test_an_object_is_uploaded_created_once_and_deleted_in_the_origin(objects: Objects, origin: Path) -> None:
     stat = objects.put(
-        "größe/1", DATA, content_type="text/csv", metadata={"Run": "7"}, hold=timedelta(days=1), wait_for_origin=True
+        "größe/1", DATA, content_type="text/csv", metadata={"Run": "7"}, ttl=timedelta(days=1), wait_for_origin=True
     )
     assert stat.metadata == {"run": "7"}
     assert abs(stat.modified - datetime.now(UTC)) < timedelta(hours=1)
     assert (stat.key, stat.size, stat.state, stat.content_type) == ("größe/1", len(DATA), "uploaded", "text/csv")
-    assert 80_000 < stat.hold <= 86_400
+    assert 80_000 < stat.ttl <= 86_400
     assert pickle.loads(pickle.dumps(stat)) == stat
     assert (origin / "größe/1").read_bytes() == DATA
     with pytest.raises(qs.AlreadyExistsError) as refused:
@@ -174,25 +174,25 @@ def test_a_file_that_fails_or_runs_dry_stores_nothing(objects: Objects) -> None:
     assert objects.stat("key") is None
 
 
-def test_host_write_stores_a_window_of_a_path_file_or_memfd(objects: Objects, tmp_path: Path) -> None:
+def test_put_file_stores_a_window_of_a_path_file_or_memfd(objects: Objects, tmp_path: Path) -> None:
     (tmp_path / "data").write_bytes(DATA)
-    objects.host_write("path", tmp_path / "data", 3, PAGE + 1)
+    objects.put_file("path", tmp_path / "data", 3, PAGE + 1)
     assert objects.get("path") == DATA[3 : PAGE + 4]
     with open(os.memfd_create("test"), "w+b") as file:
         file.write(b"still in Python's buffer")
-        objects.host_write("file", file, 9)
-        objects.host_write("memfd", file.fileno(), length=5)
+        objects.put_file("file", file, 9)
+        objects.put_file("memfd", file.fileno(), length=5)
         assert (objects.get("file"), objects.get("memfd"), file.tell()) == (b"Python's buffer", b"still", 24)
         for offset, length in [(25, None), (1, 24), (-1, 1), (1, -1)]:
             with pytest.raises(qs.InvalidArgumentError, match="has 24 bytes"):
-                objects.host_write("refused", file, offset, length)
+                objects.put_file("refused", file, offset, length)
     os.mkfifo(tmp_path / "pipe")
     for path in (tmp_path / "pipe", tmp_path):
         with pytest.raises(qs.InvalidArgumentError, match="regular file"):
-            objects.host_write("refused", path)
+            objects.put_file("refused", path)
     for source in (-1, tmp_path / "missing"):
         with pytest.raises(OSError, match=r"Bad file descriptor|No such file"):
-            objects.host_write("refused", source)
+            objects.put_file("refused", source)
     assert objects.stat("refused") is None
 
 
@@ -341,7 +341,7 @@ def test_asyncio_has_the_same_calls(cluster: LocalCluster, tmp_path: Path) -> No
         async with await qs.connect_async(cluster.file, timeout=60) as client:
             objects = await client.objects((await client.create_objects(uuid.uuid4().hex, upload="manual")).name)
             (tmp_path / "data").write_bytes(b"host")
-            await asyncio.gather(objects.put("a", b"bytes"), objects.host_write("b", tmp_path / "data"))
+            await asyncio.gather(objects.put("a", b"bytes"), objects.put_file("b", tmp_path / "data"))
             async with await objects.create("c") as writer:
                 await writer.write(DATA)
             # The put's read blocks until this task writes.
@@ -429,11 +429,11 @@ def test_a_get_starts_over_if_the_origins_object_was_replaced(objects: Objects, 
 
 
 def test_a_file_that_is_read_in_pieces_reports_damage_in_the_origin(objects: Objects, origin: Path) -> None:
-    # On a busy machine, a short hold may end before the upload begins.
-    for hold in (1, 5, 25):
-        key = f"held for {hold}"
+    # On a busy machine, a short TTL may end before the upload begins.
+    for ttl in (1, 5, 25):
+        key = f"held for {ttl}"
         with suppress(qs.UploadError):
-            objects.put(key, DATA, hold=hold, wait_for_origin=True)
+            objects.put(key, DATA, ttl=ttl, wait_for_origin=True)
             break
     eventually(lambda: not objects.stat(key).cached)
     before = (origin / key).stat()

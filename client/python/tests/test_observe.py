@@ -149,7 +149,7 @@ def test_statistics_count_jobs_blocks_and_bytes(cluster: LocalCluster, namespace
     assert (stats.lookups.jobs, stats.lookups.blocks, stats.lookups.succeeded) == (1, 3, 2)
     assert (stats.stores.bytes, stats.loads.bytes, stats.loads.errors, stats.limited) == (8, 5, 1, 0)
     assert stats.connection
-    assert stats.connection.calls["Lookup"] >= 2
+    assert stats.connection.calls["LookupShards"] >= 2
     assert stats.connection.written_bytes >= 8
 
 

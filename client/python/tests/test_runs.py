@@ -175,8 +175,8 @@ def test_the_folders_of_other_programs_are_neither_swept_nor_rewound(
 
 def test_a_checkpoint_with_a_hold_does_not_replace_a_permanent_one(client: Client) -> None:
     run = Run(objects := client.create_objects(uuid.uuid4().hex, origin=None))
-    for step, hold in ((1, None), (2, None), (3, 600), (4, 600)):
-        objects.put(f"step-{step}/.metadata", b"", after=[objects.put(f"step-{step}/a", b"part", hold=hold)])
+    for step, ttl in ((1, None), (2, None), (3, 600), (4, 600)):
+        objects.put(f"step-{step}/.metadata", b"", after=[objects.put(f"step-{step}/a", b"part", ttl=ttl)])
     assert run.keep_last(1) == [1, 3]
 
 

@@ -102,7 +102,7 @@ def test_a_list_continues_across_pages(namespace: Namespace) -> None:
         ({"timeout": float("inf")}, qs.InvalidArgumentError, "timeout"),
         ({"if_version": "7"}, qs.InvalidArgumentError, "not a version"),
         ({"copies": -1}, qs.InvalidArgumentError, "copies"),
-        ({"hold": 60}, qs.InvalidArgumentError, "durable"),
+        ({"ttl": 60}, qs.InvalidArgumentError, "durable"),
     ],
 )
 def test_a_bad_argument_is_named(
@@ -165,10 +165,10 @@ def test_threads_share_a_namespace(namespace: Namespace) -> None:
 
 def test_durable_puts_take_copies_hold_and_bulk(client: Client) -> None:
     saved = client.create_namespace(uuid.uuid4().hex, durable=True)
-    saved.put("cold", b"1", copies=1, hold=timedelta(days=1), bulk=True)
+    saved.put("cold", b"1", copies=1, ttl=timedelta(days=1), bulk=True)
     stat = saved.stat("cold")
     assert (len(stat.journaled), stat.resident) == (1, [])
-    assert 86_000 < stat.hold <= 86_400
+    assert 86_000 < stat.ttl <= 86_400
     assert saved.get("cold") == b"1"
     saved.put_many({"brief": b"2"}, ttl=0.2)
     eventually(lambda: not saved.exists("brief"))

@@ -25,13 +25,13 @@ async def awaitable(space: qs.AsyncNamespace) -> None:
 
 
 def objects(client: qs.Client) -> None:
-    saved = client.create_objects("saved", origin=None, hold=60)
+    saved = client.create_objects("saved", origin=None, ttl=60)
     assert_type(saved.put("array", np.zeros(4), upload="never"), qs.ObjectStat)
     assert_type(saved.get("array", 0, 8), bytes | None)
     assert_type(saved.persist(saved.list(), timeout=5), list[qs.ObjectStat])
     with open("file", "rb") as file, saved.create("copy") as writer:
         saved.put("file", file, wait_for_origin=True)
-        saved.host_write("window", file, 4, 8)
+        saved.put_file("window", file, 4, 8)
         pickle.dump(1, writer)
     pickle.load(saved.open("copy"))
     saved.put("text", io.StringIO())  # type: ignore[arg-type]

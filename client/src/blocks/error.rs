@@ -28,7 +28,7 @@ pub enum BlockError {
     /// A part or a manifest was not written.
     #[error(transparent)]
     Put(#[from] PutError),
-    /// A cluster below state version 10 refused a pin.
+    /// The pin by which the client probes a silent cluster has failed.
     #[error(transparent)]
     Pin(#[from] PinError),
     /// A part was not deleted.

@@ -1,6 +1,6 @@
-//! Finds values at the shard leaders by `Lookup`, which also counts them as used.
+//! Finds values at the shard leaders by `LookupShards`, which also counts them as used.
 //!
-//! Leased hits arrive in runs, which `unpack.rs` takes over unproven. `older.rs` serves meta nodes of older releases.
+//! Leased hits arrive in runs, which `unpack.rs` takes over unproven.
 //!
 //! Lookups, stores and touches call [`Index::find`]. It builds the requests for each shard, sends them through
 //! `leaders.rs`, verifies the other replies, and hands their pins to `keeper.rs`, which renews them.
@@ -10,10 +10,9 @@
 
 use super::{
     BlockError,
-    keeper::{Hold, Keeper, Kept, PIN_MS, Piggyback},
+    keeper::{Keeper, Kept, PIN_MS, Piggyback, ShardPins},
     key::Group,
-    leaders::{self, Answer, Support},
-    older,
+    leaders::{self, Answer},
     unpack::{AddedParts, PackedReply, unpack},
 };
 use crate::{
@@ -23,7 +22,7 @@ use crate::{
     session::{Session, calls},
 };
 use bytes::Bytes;
-use quarry_proto::{cause::Cause, v1};
+use quarry_proto::v1;
 use quarry_wire::{
     ids::{PinId, ShardId},
     limits::{KEYS_PER_CALL_MAX, PINS_PER_CALL_MAX},
@@ -96,31 +95,21 @@ struct Batch<'a> {
 pub(super) struct Index {
     pub(super) namespace: Namespace,
     keeper: Arc<Keeper>,
-    /// Whether the cluster has the call `Lookup`.
-    lookup: Support,
-    /// Whether it has `LookupShards`, which carries the requests for several shards.
-    lookup_shards: Support,
 }
 
 impl Index {
     pub(super) fn new(namespace: Namespace) -> Self {
         let keeper = Keeper::start(&namespace.shared().session, namespace.info().id);
-        Self { namespace, keeper, lookup: Support::default(), lookup_shards: Support::default() }
+        Self { namespace, keeper }
     }
 
     fn session(&self) -> &Session {
         &self.namespace.shared().session
     }
 
-    pub(super) fn is_old_cluster(&self) -> bool {
-        self.lookup.is_lacking()
-    }
-
     /// Reports a lookup's result for the cluster's metrics.
     pub(super) fn count(&self, blocks: usize, hits: usize) {
-        if !self.is_old_cluster() {
-            self.keeper.count(blocks, hits);
-        }
+        self.keeper.count(blocks, hits);
     }
 
     /// Finds `keys`, and starts again if a restore changes the number of shards meanwhile.
@@ -129,18 +118,13 @@ impl Index {
     pub(super) async fn find(&self, keys: &[Key], later: usize, access: Access) -> Result<Found, BlockError> {
         let session = self.session();
         let deadline = session.deadline()?;
-        while !self.is_old_cluster() {
+        loop {
             let shards = session.control.shards();
-            match calls::call(session, "lookup", Box::pin(self.look_up(keys, later, access, deadline))).await {
-                Err(CallError::Refused(refusal)) if Cause::of(&refusal) == Cause::StateVersion => {
-                    self.lookup.record_refusal();
-                }
-                found if session.control.shards() == shards => return Ok(found?),
-                _ => {}
+            let found = calls::call(session, "lookup", Box::pin(self.look_up(keys, later, access, deadline))).await;
+            if session.control.shards() == shards {
+                return Ok(found?);
             }
         }
-        let (values, pin) = Box::pin(older::find(&self.namespace, keys, access.finds_hits(), deadline)).await?;
-        Ok(Found { values, kept: self.keeper.keep(pin, Vec::new()), added: AddedParts::default(), refused_from: None })
     }
 
     async fn look_up(&self, keys: &[Key], later: usize, access: Access, deadline: Instant) -> Result<Found, CallError> {
@@ -159,7 +143,7 @@ impl Index {
             }
         }
         let requests = batches.iter().map(|batch| self.request(batch, keys, access, deadline)).collect();
-        let answers = leaders::send(session, &self.lookup_shards, requests, deadline).await;
+        let answers = leaders::send(session, requests, deadline).await;
         self.accept(keys, access, batches.into_iter().zip(answers).collect(), deadline).await
     }
 
@@ -209,7 +193,7 @@ impl Index {
         let mut other_leases = Vec::new();
         let mut packed = Vec::new();
         let mut parts = Vec::new();
-        let mut holds = Vec::new();
+        let mut pin_ids = Vec::new();
         let mut failure = None;
         let mut refused_from = None;
         for (Batch { shard, indices, mut piggyback, .. }, answer) in answers {
@@ -227,26 +211,17 @@ impl Index {
             }
             let refused = reply.refused_from.and_then(|at| indices.get(at as usize).copied());
             refused_from = refused_from.into_iter().chain(refused).min();
-            let own_keys = || Vec::from_iter(indices.iter().map(|index| keys[*index].clone()));
             if let Some(pinned) = reply.pinned {
-                parts.push(Described { shard, sent, ms: PIN_MS, keys: own_keys(), reply: pinned });
-                holds.push(Hold::Pins(shard, reply.pins.into_iter().map(PinId::from).collect()));
+                let keys = indices.iter().map(|index| keys[*index].clone()).collect();
+                parts.push(Described { shard, sent, ms: PIN_MS, keys, reply: pinned });
+                pin_ids.push(ShardPins { shard, pins: reply.pins.into_iter().map(PinId::from).collect() });
             }
             let mut leased = reply.leased.unwrap_or_default();
             session.control.record_reply(shard.0, leased.applied_ms, leased.changes.take());
             if !reply.runs.is_empty() && access.leases_hits() {
                 let lease = sent..pins::end(sent, leased.lease_ms.min(HIT_LEASE_MS));
                 packed.push(PackedReply { indices, bytes: reply.runs, lease, revocations: leased.revocations });
-                continue;
-            }
-            if leased.items.is_empty() {
-                continue;
-            }
-            if reply.hits_leased && access.leases_hits() {
-                let keys = older::with_part_keys(own_keys(), &leased.items, access.group(keys));
-                parts.push(Described { shard, sent, ms: HIT_LEASE_MS, keys, reply: leased });
-                holds.push(Hold::Lease);
-            } else {
+            } else if !leased.items.is_empty() {
                 other_leases.push((indices, sent, leased));
             }
         }
@@ -258,7 +233,7 @@ impl Index {
             Err(error) => failure = failure.or(Some(error)),
         }
         // From here on, an error releases the pins.
-        let kept = self.keeper.keep(pin, holds);
+        let kept = self.keeper.keep(pin, pin_ids);
         if let Some(error) = failure {
             return Err(error);
         }

@@ -28,7 +28,6 @@ use tokio::{
 
 /// How long the pins of a crashed engine keep their memory.
 pub(super) const PIN_MS: u32 = 30_000;
-pub(super) const PIN_TTL: Duration = Duration::from_millis(PIN_MS as u64);
 /// A pin survives two failed renewals.
 const RENEWAL_PERIOD: Duration = Duration::from_millis(PIN_MS as u64 / 4);
 /// How long a release waits for a lookup.
@@ -52,16 +51,15 @@ struct Unsent {
 /// The values that a lookup has found. Its pins are renewed until it is dropped, and its leases are not.
 pub(super) struct Kept {
     pin: Pin,
-    /// One for each part of `pin`. Empty in a cluster without `Lookup`, where `pin` is an ordinary pin that
-    /// has its own calls to renew and release it.
-    holds: Vec<Hold>,
+    /// One for each part of `pin`.
+    parts: Vec<ShardPins>,
     keeper: Arc<Keeper>,
 }
 
-/// What keeps the values of one reply in place.
-pub(super) enum Hold {
-    Lease,
-    Pins(ShardId, Vec<PinId>),
+/// The pins of one reply.
+pub(super) struct ShardPins {
+    pub(super) shard: ShardId,
+    pub(super) pins: Vec<PinId>,
 }
 
 /// The releases and counts that one call carries. Those that are left when it is dropped wait for another.
@@ -86,10 +84,9 @@ impl Keeper {
         keeper
     }
 
-    pub(super) fn keep(self: &Arc<Self>, pin: Pin, holds: Vec<Hold>) -> Arc<Kept> {
-        let is_held = holds.iter().any(|hold| matches!(hold, Hold::Pins(..))) || !pin.remaining().is_zero();
-        let kept = Arc::new(Kept { pin, holds, keeper: Arc::clone(self) });
-        if is_held {
+    pub(super) fn keep(self: &Arc<Self>, pin: Pin, parts: Vec<ShardPins>) -> Arc<Kept> {
+        let kept = Arc::new(Kept { pin, parts, keeper: Arc::clone(self) });
+        if !kept.parts.is_empty() {
             self.live.lock().push(Arc::downgrade(&kept));
         }
         kept
@@ -178,8 +175,7 @@ impl Keeper {
             true
         });
         let mut by_shard: BTreeMap<ShardId, Vec<PinId>> = BTreeMap::new();
-        for hold in live.iter().flat_map(|kept| &kept.holds) {
-            let Hold::Pins(shard, pins) = hold else { continue };
+        for ShardPins { shard, pins } in live.iter().flat_map(|kept| &kept.parts) {
             by_shard.entry(*shard).or_default().extend(pins);
         }
         let sent = self.session.options.clock.boot();
@@ -187,14 +183,10 @@ impl Keeper {
         for (shard, pins) in &by_shard {
             calls.extend(pins.chunks(PINS_PER_CALL_MAX).map(|pins| self.renew_in(*shard, pins)));
         }
-        let own = Vec::from_iter(live.iter().filter(|kept| kept.holds.is_empty()).map(|kept| kept.pin.renew(PIN_TTL)));
-        let (renewed, _) = tokio::join!(join_all(calls), join_all(own));
-        let renewed: BTreeSet<(ShardId, PinId)> = renewed.into_iter().flatten().collect();
+        let renewed: BTreeSet<(ShardId, PinId)> = join_all(calls).await.into_iter().flatten().collect();
         for kept in &live {
-            for (part, hold) in kept.holds.iter().enumerate() {
-                if let Hold::Pins(shard, pins) = hold
-                    && pins.iter().all(|pin| renewed.contains(&(*shard, *pin)))
-                {
+            for (part, ShardPins { shard, pins }) in kept.parts.iter().enumerate() {
+                if pins.iter().all(|pin| renewed.contains(&(*shard, *pin))) {
                     kept.pin.record_renewal(part, sent, PIN_MS);
                 }
             }
@@ -231,7 +223,7 @@ impl Keeper {
 impl Kept {
     /// Whether some of the values are only leased.
     pub(super) fn is_leased(&self) -> bool {
-        !self.pin.runs.is_empty() || self.holds.iter().any(|hold| matches!(hold, Hold::Lease))
+        !self.pin.runs.is_empty()
     }
 }
 
@@ -245,8 +237,7 @@ impl Deref for Kept {
 
 impl Drop for Kept {
     fn drop(&mut self) {
-        for hold in &self.holds {
-            let Hold::Pins(shard, pins) = hold else { continue };
+        for ShardPins { shard, pins } in &self.parts {
             self.keeper.postpone(*shard, pins, None);
         }
     }

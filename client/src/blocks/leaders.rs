@@ -4,32 +4,12 @@
 //!
 //! `index.rs` builds the requests, calls [`send`], and verifies the answers.
 
-use crate::{CallError, Refusal, session::Session};
+use crate::{CallError, error::untrusted, session::Session};
 use futures::future::join_all;
-use parking_lot::Mutex;
 use quarry_proto::{confirmation::Confirmation, rpc, v1};
 use quarry_wire::limits::KEYS_PER_CALL_MAX;
 use std::time::Duration;
 use tokio::time::Instant;
-
-/// How long a client assumes that the cluster still lacks a call.
-const UNSUPPORTED_FOR: Duration = Duration::from_secs(30);
-
-/// Remembers that the cluster has refused a call which older releases lack.
-#[derive(Default)]
-pub(super) struct Support {
-    refused_at: Mutex<Option<Instant>>,
-}
-
-impl Support {
-    pub(super) fn is_lacking(&self) -> bool {
-        self.refused_at.lock().is_some_and(|at| at.elapsed() < UNSUPPORTED_FOR)
-    }
-
-    pub(super) fn record_refusal(&self) {
-        *self.refused_at.lock() = Some(Instant::now());
-    }
-}
 
 pub(super) struct Answer {
     /// A time on the boot clock that precedes whichever attempt has executed.
@@ -46,17 +26,16 @@ struct Bundle {
     requests: Vec<v1::LookupRequest>,
 }
 
-/// Returns one result per request. `sharing` says whether the cluster has `LookupShards`.
+/// Returns one result per request.
 pub(super) async fn send(
     session: &Session,
-    sharing: &Support,
     requests: Vec<v1::LookupRequest>,
     deadline: Instant,
 ) -> Vec<Result<Answer, CallError>> {
-    let may_share = requests.len() > 1 && !sharing.is_lacking();
+    let may_share = requests.len() > 1;
     let bundles = bundle(requests, |shard| if may_share { session.control.known_leader(shard) } else { None });
     let calls = bundles.into_iter().map(|Bundle { indices, requests, .. }| async move {
-        indices.into_iter().zip(send_together(session, sharing, requests, deadline).await)
+        indices.into_iter().zip(send_together(session, requests, deadline).await)
     });
     let mut results: Vec<_> = join_all(calls).await.into_iter().flatten().collect();
     results.sort_by_key(|(index, _)| *index);
@@ -84,18 +63,17 @@ fn bundle(requests: Vec<v1::LookupRequest>, leader_of: impl Fn(u32) -> Option<St
 
 async fn send_together(
     session: &Session,
-    sharing: &Support,
     items: Vec<v1::LookupRequest>,
     deadline: Instant,
 ) -> Vec<Result<Answer, CallError>> {
     let request = v1::LookupShardsRequest { items };
     let sent = session.options.clock.boot();
     let mut replies = Vec::new();
-    if let [first, _, ..] = &request.items[..] {
-        let call = rpc::lookup_shards(&request).accepting(Confirmation::LeaderLease);
-        match session.control.call_leader(first.shard, call.if_unknown(Refusal::upgrade_unfinished), deadline).await {
+    if request.items.len() > 1 {
+        match call(session, &request, deadline).await {
             Ok(reply) => replies = reply.items,
-            Err(CallError::Refused(_)) => sharing.record_refusal(),
+            // That is the refusal of the first shard, and the others may answer.
+            Err(CallError::Refused(_)) => {}
             Err(error) => return request.items.iter().map(|_| Err(error.clone())).collect(),
         }
     }
@@ -104,7 +82,7 @@ async fn send_together(
     join_all(request.items.into_iter().zip(answers).map(|(item, answer)| finish(session, item, answer, deadline))).await
 }
 
-/// Returns the final answer to `request`, and sends it alone as often as needed. `last` is the answer from a shared
+/// Returns the final answer to `item`, and sends it alone as often as needed. `last` is the answer from a shared
 /// call, if there was one.
 ///
 /// The leader waits only briefly for values that load from disk, and then reports how many are still `loading`. The
@@ -112,12 +90,14 @@ async fn send_together(
 /// that `loading` must stay below, or 0 in the last call.
 async fn finish(
     session: &Session,
-    mut request: v1::LookupRequest,
+    item: v1::LookupRequest,
     mut last: Option<Answer>,
     deadline: Instant,
 ) -> Result<Answer, CallError> {
+    let mut alone = v1::LookupShardsRequest { items: vec![item] };
     loop {
         if let Some(answer) = last {
+            let request = &mut alone.items[0];
             let loading = answer.reply.loading;
             let should_repeat = (1..request.repeats_below).contains(&loading);
             if !should_repeat {
@@ -126,10 +106,20 @@ async fn finish(
             request.repeats_below = if may_repeat(session, deadline) { loading } else { 0 };
             request.were_loading = loading;
         }
-        let call = rpc::lookup(&request).accepting(Confirmation::LeaderLease).if_unknown(Refusal::upgrade_unfinished);
         let sent = session.options.clock.boot();
-        last = Some(Answer { sent, reply: session.control.call_leader(request.shard, call, deadline).await? });
+        let reply = call(session, &alone, deadline).await?.items.pop().and_then(|item| item.reply);
+        last = Some(Answer { sent, reply: reply.ok_or_else(|| untrusted("the reply to a lookup is empty"))? });
     }
+}
+
+/// Calls the leader of the first item's shard.
+async fn call(
+    session: &Session,
+    request: &v1::LookupShardsRequest,
+    deadline: Instant,
+) -> Result<v1::LookupShardsReply, CallError> {
+    let call = rpc::lookup_shards(request).accepting(Confirmation::LeaderLease);
+    session.control.call_leader(request.items[0].shard, call, deadline).await
 }
 
 /// Whether there is time for another call after the next.

@@ -7,7 +7,6 @@
 
 use super::{
     hit::Hit,
-    keeper::Kept,
     key::{BlockKey, NameHash, name_hash},
 };
 use crate::Key;
@@ -94,33 +93,8 @@ impl Locks {
         });
     }
 
-    /// The locked parts of each pin that has fewer than `parts_min` of them. `lookup.rs` merges such pins, because an
-    /// older cluster allows a client only a few.
-    pub(super) fn sparse_pins(&self, parts_min: usize) -> Vec<Vec<Key>> {
-        let mut by_pin: HashMap<_, Vec<&Key>> = HashMap::new();
-        for Lock { block, .. } in self.all() {
-            by_pin.entry(Arc::as_ptr(&block.kept())).or_default().extend(block.parts.iter().take(parts_min));
-        }
-        by_pin
-            .into_values()
-            .filter(|parts| parts.len() < parts_min)
-            .map(|it| it.into_iter().cloned().collect())
-            .collect()
-    }
-
-    /// Moves a block to `pin` if `pin` holds all its parts, in the same versions as the block's current pin.
-    pub(super) fn move_to(&self, pin: &Arc<Kept>) {
-        for lock in self.all() {
-            lock.block.adopt(pin);
-        }
-    }
-
     fn find(&self, head: &Key) -> Option<&Lock> {
         self.0.get(name_hash(head))?.locks.iter().find(|lock| lock.head == *head)
-    }
-
-    fn all(&self) -> impl Iterator<Item = &Lock> {
-        self.0.values().flat_map(|name| &name.locks)
     }
 }
 

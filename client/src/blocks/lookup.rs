@@ -10,7 +10,7 @@ use super::{
     BlockError, BlockOptions, Outcome,
     guard::{Guard, Route},
     hit::Hit,
-    index::{Access, HIT_LEASE, Index},
+    index::{HIT_LEASE, Index},
     late_pins::LatePins,
     locks::Locks,
     pieces::{Distinct, PIECE_BLOCKS, PIECE_VALUES},
@@ -37,10 +37,6 @@ const WINDOW_VALUES: usize = 2 * PIECE_VALUES;
 const VALUES_MIN: usize = WINDOW_VALUES / 16;
 /// A cautious guess at the values of a block, until a lookup has found one.
 const FIRST_VALUES_PER_BLOCK: usize = 16;
-/// Below state version 10, a shard grants a client 128 pins. Merging keeps many small lookups below that.
-const SPARSE_PINS_MAX: usize = 16;
-/// A pin with fewer locked parts than this is *sparse*. One pin of such a shard holds about twice as many.
-const DENSE_PARTS: usize = 210;
 
 /// Runs the lookups of one block client, and owns their locks.
 pub(super) struct Finder {
@@ -54,7 +50,6 @@ pub(super) struct Finder {
     window: Window,
     /// The values of the largest block in the last piece with a hit. It predicts the work of the next piece.
     values_per_block: AtomicUsize,
-    lookups: AtomicUsize,
     _expiry: AbortOnDropHandle<()>,
 }
 
@@ -74,7 +69,6 @@ impl Finder {
             late_pins,
             window: Window::fixed("lookups", WINDOW_VALUES, options.budget),
             values_per_block: AtomicUsize::new(FIRST_VALUES_PER_BLOCK),
-            lookups: AtomicUsize::new(0),
             _expiry: expiry,
         }
     }
@@ -167,10 +161,8 @@ impl Finder {
         outcome: &mut Outcome,
     ) -> Result<(), BlockError> {
         let values = (heads.len() * self.values_per_block.load(Ordering::Relaxed)).clamp(VALUES_MIN, PIECE_VALUES);
-        let step = async {
-            let (searched, ()) = tokio::join!(self.search(heads, later, hits, outcome), self.merge_pins());
-            searched.map_err(|error| self.guard.report(heads, error))
-        };
+        let step =
+            async { self.search(heads, later, hits, outcome).await.map_err(|error| self.guard.report(heads, error)) };
         let searched = self.guard.run(Route::Lookup, &self.window, values, Box::pin(step)).await??;
 
         if let Some(parts) = hits.iter().flatten().map(|hit| hit.manifest.map_or(0, Manifest::parts)).max() {
@@ -214,21 +206,6 @@ impl Finder {
     pub(super) async fn unlock_all(&self) {
         *self.locks.lock() = Locks::default();
         self.late_pins.finish().await;
-    }
-
-    /// In an older cluster, replaces the sparse pins by one if there are [`SPARSE_PINS_MAX`] or more. Checks only once in
-    /// that many lookups. After a failure the blocks keep their old pins.
-    async fn merge_pins(&self) {
-        if !self.index.is_old_cluster() || !self.lookups.fetch_add(1, Ordering::Relaxed).is_multiple_of(SPARSE_PINS_MAX)
-        {
-            return;
-        }
-        let sparse = self.locks.lock().sparse_pins(DENSE_PARTS);
-        if sparse.len() >= SPARSE_PINS_MAX
-            && let Ok(found) = Box::pin(self.index.find(&sparse.concat(), 0, Access::PinParts)).await
-        {
-            self.locks.lock().move_to(&found.kept);
-        }
     }
 }
 

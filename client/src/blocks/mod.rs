@@ -24,7 +24,7 @@
 //! # }
 //! ```
 
-// `key` names blocks, and `layout` maps them to values. `index` (with `unpack` and `older`) finds those at the `leaders`.
+// `key` names blocks, and `layout` maps them to values. `index` (with `unpack`) finds those at the `leaders`.
 // `lookup` (with `search`), `load`, `store` (with `inspect` and `write`) and
 // `clear` run the jobs, in `pieces`, and `guard` (with `window`, `congestion`, `stall` and `breaker`) limits their time.
 // `locks` holds each `hit`, `late_pins` pins the leased ones, and `keeper` renews the pins. `uses` tells eviction the order
@@ -48,7 +48,6 @@ mod link;
 mod load;
 mod locks;
 mod lookup;
-mod older;
 mod options;
 mod outcome;
 mod pieces;

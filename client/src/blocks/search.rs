@@ -137,14 +137,8 @@ impl Search<'_> {
                 self.enter(candidate, start, parts.to_vec(), &first.kept);
                 continue;
             }
-            let parts = Vec::from_iter(manifest.part_keys());
-            if first.kept.describes(&parts[0]) {
-                // A leader of release 0.3.0 has added the parts. They are in no run, and are found by their keys.
-                self.enter(candidate, self.heads.len(), parts, &first.kept);
-            } else {
-                unknown.push((candidate, keys.len()..keys.len() + parts.len()));
-                keys.extend(parts);
-            }
+            unknown.push((candidate, keys.len()..keys.len() + manifest.parts()));
+            keys.extend(manifest.part_keys());
         }
         if keys.is_empty() {
             return Ok(());

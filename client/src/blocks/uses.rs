@@ -123,8 +123,7 @@ impl Uses {
     /// Records a store of `heads`, of which the `stored` ones exist now.
     pub(super) fn stored(self: &Arc<Self>, heads: &[Key], stored: Vec<Known>) {
         let prompt = self.prompts.lock().extend(heads, stored);
-        // A cluster without the call `Lookup` ignores the order of keys, so the touch would not help.
-        if prompt.len() > 1 && !self.index.is_old_cluster() {
+        if prompt.len() > 1 {
             let uses = Arc::clone(self);
             self.spawn(async move { uses.touch_known(prompt).await });
         }

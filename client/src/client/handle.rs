@@ -171,8 +171,7 @@ impl Client {
     /// Whether the client has found a bad path to a data node since `start`.
     ///
     /// Later puts avoid that node, so a put that failed meanwhile indicates no outage of the cluster.
-    #[must_use]
-    pub fn has_path_failed_since(&self, start: Instant) -> bool {
+    pub(crate) fn has_path_failed_since(&self, start: Instant) -> bool {
         self.session().control.paths.has_failed_since(start)
     }
 
@@ -211,6 +210,7 @@ impl Client {
     /// Whether any put of this client has waited for memory, quota or journal space since `start`.
     ///
     /// A timeout after such a wait indicates a full namespace rather than a failed node.
+    #[doc(hidden)]
     #[must_use]
     pub fn has_waited_for_space_since(&self, start: Instant) -> bool {
         self.session().counters.has_waited_for_space(start.elapsed())
@@ -235,6 +235,7 @@ impl Client {
     }
 
     /// The number of running background tasks, such as those that open, commit and seal slabs.
+    #[doc(hidden)]
     #[must_use]
     pub fn background_tasks(&self) -> usize {
         self.session().tasks.len()

@@ -56,14 +56,9 @@ impl NamespaceChange {
     }
 
     /// Sets or removes the default TTL of later puts.
-    pub const fn ttl(mut self, hold: Option<Duration>) -> Self {
-        self.hold = Some(hold);
+    pub const fn ttl(mut self, ttl: Option<Duration>) -> Self {
+        self.hold = Some(ttl);
         self
-    }
-
-    /// Another name for [`ttl`](Self::ttl).
-    pub const fn hold(self, hold: Option<Duration>) -> Self {
-        self.ttl(hold)
     }
 
     /// Sets or removes the limit of what one node uploads per second, also for running uploads.
@@ -129,8 +124,7 @@ impl Client {
     /// old ones and check a put's options against those.
     ///
     /// # Errors
-    /// [`NamespaceError::Invalid`]; [`NamespaceError::UpgradeUnfinished`]; [`CallError::UnknownNamespace`] inside
-    /// [`NamespaceError::Call`].
+    /// [`NamespaceError::Invalid`]; [`CallError::UnknownNamespace`] inside [`NamespaceError::Call`].
     pub async fn set_namespace(&self, name: &str, change: NamespaceChange) -> Result<NamespaceInfo, NamespaceError> {
         let session = self.session();
         let work = async {
@@ -138,12 +132,8 @@ impl Client {
             let deadline = session.deadline()?;
             let namespace = confirmed(session, name, deadline).await?.id.0;
             let make = |request| v1::SetNamespaceRequest { request: Some(request), namespace, ..message };
-            let sent = session.control.command(
-                DIRECTORY,
-                Duplicate::Harmful,
-                |id| rpc::set_namespace(&make(id)).if_unknown(Refusal::upgrade_unfinished),
-                deadline,
-            );
+            let sent =
+                session.control.command(DIRECTORY, Duplicate::Harmful, |id| rpc::set_namespace(&make(id)), deadline);
             session.control.record_reply(DIRECTORY, sent.await.map_err(refused)?.applied_ms, None);
             confirmed(session, name, deadline).await
         };
@@ -302,12 +292,7 @@ async fn begin_delete(
         drop_unuploaded,
         abandon_origin,
     };
-    let sent = session.control.command(
-        DIRECTORY,
-        Duplicate::Harmful,
-        |id| rpc::delete_namespace(&make(id)).if_unknown(Refusal::upgrade_unfinished),
-        deadline,
-    );
+    let sent = session.control.command(DIRECTORY, Duplicate::Harmful, |id| rpc::delete_namespace(&make(id)), deadline);
     let reply = sent.await.map_err(refused)?;
     session.control.record_reply(DIRECTORY, reply.applied_ms, None);
     Ok(NamespaceId(reply.namespace))
@@ -332,10 +317,7 @@ async fn clear_progress(
     let seen = session.control.view().read().seen();
     let of_shard = |shard| async move {
         let request = v1::ClearProgressRequest { shard, namespace: namespace.0, seen };
-        session
-            .control
-            .call_leader(shard, rpc::clear_progress(&request).if_unknown(Refusal::upgrade_unfinished), deadline)
-            .await
+        session.control.call_leader(shard, rpc::clear_progress(&request), deadline).await
     };
     let mut total = v1::Leftovers::default();
     for shard in try_join_all((1..=session.control.shards()).map(of_shard)).await.map_err(refused)? {
@@ -365,12 +347,7 @@ async fn clear_shard(
             drop_unuploaded,
         };
         let deadline = session.deadline()?;
-        let sent = session.control.command(
-            shard,
-            Duplicate::Harmless,
-            |id| rpc::clear_namespace(&make(id)).if_unknown(Refusal::upgrade_unfinished),
-            deadline,
-        );
+        let sent = session.control.command(shard, Duplicate::Harmless, |id| rpc::clear_namespace(&make(id)), deadline);
         let reply = sent.await.map_err(refused)?;
         session.control.record_reply(shard, reply.applied_ms, None);
         dropped += reply.dropped;

@@ -37,8 +37,10 @@ pub struct Options {
     /// The libfabric provider. Detected from the installed library by default.
     pub provider: Option<String>,
     /// The time source.
+    #[doc(hidden)]
     pub clock: Arc<dyn Clock>,
     /// The source of randomness.
+    #[doc(hidden)]
     pub entropy: Arc<dyn Entropy>,
 }
 

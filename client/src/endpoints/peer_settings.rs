@@ -52,7 +52,7 @@ impl PeerSettings {
         self.connected.lock().remove(&node);
     }
 
-    /// Returns `None` if the settings agree, or if the node is of an older release that does not report them.
+    /// Returns `None` if the settings agree, or if the node does not answer.
     async fn difference(&self, node: NodeId, endpoint: &ClientEndpoint) -> Option<FabricError> {
         sleep(STALL).await;
         let until = Instant::now() + self.session.options.attempt_timeout;

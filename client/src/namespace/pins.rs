@@ -94,7 +94,7 @@ struct VerifiedReply {
     values: Arc<[Resolved]>,
 }
 
-/// The values that one `Lookup` has pinned or leased for `ms`.
+/// The values that one lookup has pinned for `ms`.
 pub(crate) struct Described {
     pub(crate) shard: ShardId,
     /// When the request was sent, on the boot clock.
@@ -276,6 +276,7 @@ impl Pin {
     }
 
     /// Whether the pinned value of `key` has a copy on a node that is not [silent](crate::Client::skip_silent_nodes).
+    #[doc(hidden)]
     #[must_use]
     pub fn is_reachable(&self, key: &Key) -> bool {
         self.location(key).is_some_and(|found| found.copies.iter().any(|copy| self.reads_from(copy.region.node)))
@@ -359,7 +360,7 @@ impl Pin {
         let session = self.session();
         let ms = duration_ms(duration)?;
         let deadline = session.deadline()?;
-        let work = join_all(self.parts.iter().map(|part| part.renew(session, ms, deadline)));
+        let work = join_all(self.parts.iter().map(|part| part.renew(session, self.namespace, ms, deadline)));
         calls::call(session, "renew_pin", work).await.into_iter().collect()
     }
 
@@ -370,7 +371,7 @@ impl Pin {
     pub async fn release(mut self) -> Result<(), PinError> {
         let session = self.session();
         let deadline = session.deadline()?;
-        let work = join_all(self.parts.iter().map(|part| part.release(session, deadline)));
+        let work = join_all(self.parts.iter().map(|part| part.release(session, self.namespace, deadline)));
         let released: Result<(), CallError> = calls::call(session, "release_pin", work).await.into_iter().collect();
         // Keep `Drop` from releasing the parts again.
         self.parts.clear();
@@ -388,16 +389,12 @@ impl Pin {
 
     /// Like [`Self::is_reachable`], but finds a value in the runs by its `position`.
     pub(crate) fn is_reachable_at(&self, position: usize, key: &Key) -> bool {
-        self.runs.has_holder(position, |node| self.reads_from(node)) || (self.describes(key) && self.is_reachable(key))
+        self.runs.has_holder(position, |node| self.reads_from(node))
+            || (self.positions.contains_key(key) && self.is_reachable(key))
     }
 
     fn reads_from(&self, node: NodeId) -> bool {
         !self.session().control.paths.skips(node, Traffic::Transfer(Direction::Read))
-    }
-
-    /// Whether a part has the answer for `key`, even if it has no value.
-    pub(crate) fn describes(&self, key: &Key) -> bool {
-        self.positions.contains_key(key)
     }
 
     /// The pinned location of `key`.
@@ -443,8 +440,9 @@ impl Drop for Pin {
         let session = Arc::clone(self.session());
         let deadline = Instant::now() + session.options.timeout;
         let tasks = session.tasks.clone();
+        let namespace = self.namespace;
         self.shared.runtime.spawn(tasks.track_future(async move {
-            for outcome in join_all(parts.iter().map(|part| part.release(&session, deadline))).await {
+            for outcome in join_all(parts.iter().map(|part| part.release(&session, namespace, deadline))).await {
                 if let Err(error) = outcome {
                     tracing::debug!(%error, "pin not released, it will expire");
                 }
@@ -493,23 +491,21 @@ impl ShardPin {
     }
 
     #[boxed]
-    async fn renew(&self, session: &Session, ms: u32, deadline: Instant) -> Result<(), PinError> {
-        if self.pin.is_none() {
-            return Ok(());
-        }
-        let shard = self.shard.0;
-        let make = |request| v1::RenewPinRequest {
-            shard,
-            request: Some(request),
-            owner: session.writer_bytes.clone(),
-            pin: self.pin,
-            duration_ms: ms,
-        };
+    async fn renew(
+        &self,
+        session: &Session,
+        namespace: NamespaceId,
+        ms: u32,
+        deadline: Instant,
+    ) -> Result<(), PinError> {
+        let Some(pin) = self.pin else { return Ok(()) };
+        let request = v1::KeepPinsRequest { renew: vec![pin], ..self.keep_request(session, namespace, ms) };
         let sent = session.options.clock.boot();
-        let reply =
-            session.control.command(shard, Duplicate::Harmful, |id| rpc::renew_pin(&make(id)), deadline).await?;
-        session.control.record_reply(shard, reply.applied_ms, None);
-        self.record_renewal(sent, ms.min(reply.duration_ms));
+        let reply = session.control.call_leader(self.shard.0, rpc::keep_pins(&request), deadline).await?;
+        if !reply.ended.is_empty() {
+            return Err(PinError::Over);
+        }
+        self.record_renewal(sent, ms);
         Ok(())
     }
 
@@ -519,15 +515,17 @@ impl ShardPin {
     }
 
     #[boxed]
-    async fn release(&self, session: &Session, deadline: Instant) -> Result<(), CallError> {
-        if self.pin.is_none() {
-            return Ok(());
-        }
-        let shard = self.shard.0;
-        let request = v1::ReleasePinRequest { shard, owner: session.writer_bytes.clone(), pin: self.pin };
-        let reply = session.control.call_leader(shard, rpc::release_pin(&request), deadline).await?;
-        session.control.record_reply(shard, reply.applied_ms, None);
-        Ok(())
+    async fn release(&self, session: &Session, namespace: NamespaceId, deadline: Instant) -> Result<(), CallError> {
+        let Some(pin) = self.pin else { return Ok(()) };
+        // The shard demands a valid duration even if it renews nothing.
+        let request = v1::KeepPinsRequest { release: vec![pin], ..self.keep_request(session, namespace, 1) };
+        session.control.call_leader(self.shard.0, rpc::keep_pins(&request), deadline).await.map(drop)
+    }
+
+    /// A request that names no pin yet.
+    fn keep_request(&self, session: &Session, namespace: NamespaceId, pin_ms: u32) -> v1::KeepPinsRequest {
+        let owner = session.writer_bytes.clone();
+        v1::KeepPinsRequest { shard: self.shard.0, namespace: namespace.0, owner, pin_ms, ..Default::default() }
     }
 }
 
@@ -535,7 +533,6 @@ impl From<CallError> for PinError {
     fn from(error: CallError) -> Self {
         match error {
             CallError::Refused(refusal) => match *refusal {
-                Refusal::UnknownPin(_) => Self::Over,
                 Refusal::TooManyRequests(it) => Self::TooMany {
                     resource: it.resource,
                     limit: it.limit,

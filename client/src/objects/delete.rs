@@ -9,7 +9,6 @@
 use super::{
     Objects,
     error::ObjectError,
-    keys::is_key_refused,
     options::ObjectOptions,
     overwrite::mismatch,
     requests::shards::Target,
@@ -89,11 +88,7 @@ pub(crate) async fn delete(objects: &Objects, key: ObjectKey) -> Result<Deletion
     }
     let Some(stat) = objects.origin().stat_fresh(&key, lookup.mark, deadline).await? else { return Ok(own) };
     let found = check_origin_delete(objects, stat)?;
-    match delete_once(objects, key, Target::AnyOr(&found)).await? {
-        // An older meta node has ignored the origin's object.
-        Deletion::NotFound => Err(ObjectError::ClusterTooOld),
-        deletion => Ok(deletion),
-    }
+    delete_once(objects, key, Target::AnyOr(&found)).await
 }
 
 /// Deletes the object that the options name. Each command names a version, so no step can remove a later object.
@@ -160,13 +155,6 @@ async fn delete_once(objects: &Objects, key: ObjectKey, target: Target<'_>) -> R
         Ok(Ok(None)) => return Ok(Deletion::NotFound),
         Ok(Err(other)) => return Err(mismatch(&key, other)?),
         Err(CallError::Indeterminate { why }) => return Err(ObjectError::Indeterminate { key, why }),
-        // Such a shard has no record of the key, and cannot keep a tombstone for the origin's object.
-        Err(error) if is_key_refused(&error) => {
-            return match target {
-                Target::Any | Target::Version(_) => Ok(Deletion::NotFound),
-                Target::AnyOr(_) | Target::Found(_) => Err(ObjectError::ClusterTooOld),
-            };
-        }
         Err(error) => return Err(error.into()),
     };
     if !objects.may_be_in_origin(&key) {

@@ -2,7 +2,7 @@
 
 use super::types::ObjectStat;
 use crate::error::{CallError, GetError, NamespaceError, PutError, documented_name, node_list};
-use quarry_proto::{cause::Cause, refusal::Refusal, v1};
+use quarry_proto::{refusal::Refusal, v1};
 use quarry_wire::{
     ids::NodeId,
     object::{ObjectKey, ObjectKeyError, UploadState},
@@ -79,11 +79,6 @@ pub enum ObjectError {
         /// The name of the namespace.
         name: String,
     },
-    /// A node runs a release without objects, or without this call or option.
-    #[error(
-        "the cluster is too old for objects, or for this use of them: upgrade all its nodes, and run raft-admin finish-upgrade"
-    )]
-    ClusterTooOld,
     /// The key is taken, in the cluster or in the origin.
     #[error("the object {key} exists already{}; {OVERWRITE_RULE}", if version.is_some() { "" } else { " in the origin" })]
     Exists {
@@ -303,15 +298,6 @@ impl ObjectError {
     }
 }
 
-/// The refusal that stands for a method which an older node lacks. It becomes [`ObjectError::ClusterTooOld`].
-pub(crate) fn unimplemented() -> Refusal {
-    Cause::UnknownMethod.refusal("one that the node's release has", "a method for objects")
-}
-
-pub(crate) fn is_unimplemented(refusal: &Refusal) -> bool {
-    Cause::of(refusal) == Cause::UnknownMethod
-}
-
 pub(crate) fn is_transient(error: &CallError) -> bool {
     match error {
         CallError::Unreachable { .. } | CallError::Deadline { .. } | CallError::Indeterminate { .. } => true,
@@ -326,7 +312,6 @@ impl From<CallError> for ObjectError {
     fn from(error: CallError) -> Self {
         match &error {
             CallError::Refused(refusal) if matches!(**refusal, Refusal::NoSpace(_)) => Self::Put(error.into()),
-            CallError::Refused(refusal) if is_unimplemented(refusal) => Self::ClusterTooOld,
             _ => Self::Call(error),
         }
     }

@@ -181,19 +181,6 @@ impl Objects {
         .await
     }
 
-    /// Another name for [`put_file`](Self::put_file).
-    ///
-    /// # Errors
-    /// The same.
-    pub async fn host_write(
-        &self,
-        key: impl AsRef<[u8]>,
-        file: &File,
-        range: Range<u64>,
-    ) -> Result<ObjectStat, ObjectError> {
-        self.put_file(key, file, range).await
-    }
-
     /// Begins a put. Several puts of one key may be open, and the first to finish wins. If the namespace
     /// [`overwrites`](Self::overwrites), the last one does, and only another program's object takes a key.
     ///
@@ -407,7 +394,7 @@ mod tests {
         send(client.create_objects(ObjectsSpec::new("a")));
         send((client.objects("a"), client.object_policy("a")));
         send(client.check_origin(&"folder://a".parse().unwrap(), true));
-        send((objects.put("a", "b"), objects.put_reader("a", &b"b"[..]), objects.host_write("a", file, 0..1)));
+        send((objects.put("a", "b"), objects.put_reader("a", &b"b"[..]), objects.put_file("a", file, 0..1)));
         send((objects.create("a"), objects.open("a"), objects.get("a"), objects.stat("a"), objects.delete("a")));
         send((objects.list("", None, 1), objects.persist(&[], Duration::ZERO)));
         send((objects.list_folder("", None, 1), objects.delete_prefix("a")));

@@ -1,16 +1,13 @@
 //! Checks the keys that `Objects` accepts, and handles the empty objects by which S3 tools mark a folder.
 
 use super::{Objects, error::ObjectError, options::ObjectOptions};
-use crate::error::CallError;
-use quarry_proto::cause::Cause;
 use quarry_wire::object::{ObjectKey, ObjectKeyError};
 
 impl Objects {
     /// Returns a handle that accepts and lists keys that end with a slash, or one that does not.
     ///
     /// S3 tools mark a folder by an empty object of such a name. It stays in the cluster, whatever the options of its
-    /// put, and other handles do not see it. Its put fails with [`ObjectError::ClusterTooOld`] until the cluster has
-    /// entered state version 10.
+    /// put, and other handles do not see it.
     #[must_use]
     pub fn with_folders(&self, has_folders: bool) -> Self {
         Self { has_folders, ..self.clone() }
@@ -64,9 +61,4 @@ impl Objects {
         }
         self.policy().origin.as_ref().map_or(Ok(()), |origin| key.check_for(origin.kind()))
     }
-}
-
-/// Whether a shard has refused a valid key, because its release or state version accepts only a narrower set of keys.
-pub(super) fn is_key_refused(error: &CallError) -> bool {
-    matches!(error, CallError::Refused(refusal) if Cause::of(refusal) == Cause::Key)
 }

@@ -5,7 +5,7 @@
 
 use super::{
     Objects,
-    error::{ObjectError, OriginFailure, unimplemented},
+    error::{ObjectError, OriginFailure},
     moves::ObjectLocation,
     options::ObjectsSpec,
     requests::origin::failover::{Miss, ask, no_live_node},
@@ -34,7 +34,7 @@ impl Client {
     ///
     /// # Errors
     /// [`NamespaceError::Exists`] inside [`ObjectError::Namespace`] if the name is taken; [`ObjectError::Origin`] if
-    /// the check fails; [`ObjectError::InvalidOption`]; [`ObjectError::ClusterTooOld`].
+    /// the check fails; [`ObjectError::InvalidOption`].
     pub async fn create_objects(&self, spec: ObjectsSpec) -> Result<Objects, ObjectError> {
         let objects =
             calls::call(&self.shared().session, "create_objects", Box::pin(self.send_create_objects(spec))).await?;
@@ -86,9 +86,6 @@ impl Client {
                 return Err(NamespaceError::Exists { name: spec.namespace.name }.into());
             }
         }
-        if spec.overwrite && !fetch_policies(shared, session.deadline()?).await? {
-            return Err(ObjectError::ClusterTooOld);
-        }
         if let Some(origin) = &policy.origin {
             let deadline = session.deadline()?;
             let attempt = |node| async move {
@@ -105,16 +102,9 @@ impl Client {
             policy: Some((&policy).into()),
             overwrite: spec.overwrite,
         };
-        let sent = control.command(
-            DIRECTORY,
-            Duplicate::Harmful,
-            |id| rpc::create_object_namespace(&make(id)).if_unknown(unimplemented),
-            deadline,
-        );
-        let result = sent.await;
-        if matches!(result.clone().map_err(ObjectError::from), Err(ObjectError::ClusterTooOld)) {
-            return Err(ObjectError::ClusterTooOld);
-        }
+        let result = control
+            .command(DIRECTORY, Duplicate::Harmful, |id| rpc::create_object_namespace(&make(id)), deadline)
+            .await;
         Ok(Objects::new(Arc::clone(shared), self.adopt_namespace(result, deadline).await?, policy, spec.overwrite))
     }
 
@@ -122,7 +112,7 @@ impl Client {
     ///
     /// # Errors
     /// [`ObjectError::NotObjects`] if it holds values; [`CallError::UnknownNamespace`] inside [`ObjectError::Call`] if
-    /// it does not exist; [`ObjectError::ClusterTooOld`].
+    /// it does not exist.
     pub async fn objects(&self, name: &str) -> Result<Objects, ObjectError> {
         let info = self.namespace(name).await?.info().clone();
         let policy = self.policy_of(&info).await?.ok_or_else(|| ObjectError::NotObjects { name: name.to_owned() })?;
@@ -130,15 +120,12 @@ impl Client {
         Ok(Objects::new(Arc::clone(self.shared()), info, policy, overwrites))
     }
 
-    /// The policy of a namespace of objects; `None` if the namespace holds values, as all do in an older cluster.
+    /// The policy of a namespace of objects; `None` if the namespace holds values.
     ///
     /// # Errors
     /// [`CallError::UnknownNamespace`] inside [`ObjectError::Call`] if the namespace does not exist.
     pub async fn object_policy(&self, name: &str) -> Result<Option<ObjectPolicy>, ObjectError> {
-        match self.policy_of(self.namespace(name).await?.info()).await {
-            Err(ObjectError::ClusterTooOld) => Ok(None),
-            result => result,
-        }
+        self.policy_of(self.namespace(name).await?.info()).await
     }
 
     #[boxed]
@@ -164,7 +151,7 @@ impl Client {
     /// small object there. Returns one result per node, in ascending order.
     ///
     /// # Errors
-    /// [`ObjectError::Call`] if the cluster does not answer or has no live data node; [`ObjectError::ClusterTooOld`].
+    /// [`ObjectError::Call`] if the cluster does not answer or has no live data node.
     pub async fn check_origin(&self, origin: &OriginUrl, read_only: bool) -> Result<Vec<OriginCheck>, ObjectError> {
         let shared = self.shared();
         let session = &self.shared().session;
@@ -180,20 +167,14 @@ impl Client {
                 OriginCheck { node, steps, error }
             });
             let checks = join_all(checks).await;
-            let is_old =
-                |it: &OriginCheck| matches!(it.error.clone().map(Into::into), Some(ObjectError::ClusterTooOld));
-            match &checks[..] {
-                [] => Err(no_live_node()),
-                all if all.iter().all(is_old) => Err(ObjectError::ClusterTooOld),
-                _ => Ok(checks),
-            }
+            if checks.is_empty() { Err(no_live_node()) } else { Ok(checks) }
         };
         calls::call(session, "check_origin", Box::pin(work)).await
     }
 }
 
-/// Caches the policies of all namespaces in the view. Returns whether the leader knows the option overwrite.
-async fn fetch_policies(shared: &Shared, deadline: Instant) -> Result<bool, CallError> {
+/// Caches the policies of all namespaces in the view.
+async fn fetch_policies(shared: &Shared, deadline: Instant) -> Result<(), CallError> {
     let control = &shared.session.control;
     let (seen, revisions) = {
         let view = control.view().read();
@@ -203,8 +184,7 @@ async fn fetch_policies(shared: &Shared, deadline: Instant) -> Result<bool, Call
         )
     };
     let request = v1::DescribeObjectsRequest { seen };
-    let mut reply =
-        control.call_leader(DIRECTORY, rpc::describe_objects(&request).if_unknown(unimplemented), deadline).await?;
+    let mut reply = control.call_leader(DIRECTORY, rpc::describe_objects(&request), deadline).await?;
     for id in reply.deleted_namespaces {
         control.view().write().remove_namespace(NamespaceId(id));
     }
@@ -223,7 +203,7 @@ async fn fetch_policies(shared: &Shared, deadline: Instant) -> Result<bool, Call
     let view = control.view().read();
     shared.objects.policies.lock().retain(|id, _| !view.is_deleted(*id));
     shared.objects.overwriting.lock().retain(|id| !view.is_deleted(*id));
-    Ok(reply.knows_overwrite)
+    Ok(())
 }
 
 #[boxed]
@@ -235,12 +215,7 @@ async fn check(
     deadline: Instant,
 ) -> Result<Vec<v1::check_origin_reply::Step>, Fault> {
     let request = v1::CheckOriginRequest { origin: origin.to_string(), read_only };
-    Ok(shared
-        .session
-        .control
-        .try_node(node, rpc::check_origin(&request).if_unknown(unimplemented), deadline)
-        .await?
-        .steps)
+    Ok(shared.session.control.try_node(node, rpc::check_origin(&request), deadline).await?.steps)
 }
 
 fn decode_step(step: v1::check_origin_reply::Step) -> OriginStep {

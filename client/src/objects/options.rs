@@ -51,14 +51,9 @@ impl ObjectsSpec {
     }
 
     /// Lets a put succeed with this many copies; see [`NamespaceSpec::least`].
-    pub const fn min_copies(mut self, least: u8) -> Self {
-        self.namespace.least = Some(least);
+    pub const fn min_copies(mut self, copies: u8) -> Self {
+        self.namespace.least = Some(copies);
         self
-    }
-
-    /// Another name for [`min_copies`](Self::min_copies).
-    pub const fn least(self, least: u8) -> Self {
-        self.min_copies(least)
     }
 
     /// Limits the bytes in the cluster, counting all copies. Uploaded objects lose their pages to make room.
@@ -74,14 +69,9 @@ impl ObjectsSpec {
     }
 
     /// Sets the default TTL; see [`ObjectOptions::ttl`].
-    pub const fn ttl(mut self, hold: Duration) -> Self {
-        self.policy.hold = Some(hold);
+    pub const fn ttl(mut self, ttl: Duration) -> Self {
+        self.policy.hold = Some(ttl);
         self
-    }
-
-    /// Another name for [`ttl`](Self::ttl).
-    pub const fn hold(self, hold: Duration) -> Self {
-        self.ttl(hold)
     }
 
     /// Limits what one node uploads per second, to at least 64 KiB.
@@ -174,14 +164,9 @@ impl ObjectOptions {
 
     /// Frees the object's pages this long after the put, 1 ms to 30 days, even if it is not uploaded by then.
     /// Only a [marker](Self::after) whose upload is due postpones that, for itself and the objects that it names.
-    pub const fn ttl(mut self, hold: Duration) -> Self {
-        self.hold = Some(hold);
+    pub const fn ttl(mut self, ttl: Duration) -> Self {
+        self.hold = Some(ttl);
         self
-    }
-
-    /// Another name for [`ttl`](Self::ttl).
-    pub const fn hold(self, hold: Duration) -> Self {
-        self.ttl(hold)
     }
 
     /// Makes the object a marker, which is uploaded only after these objects of its namespace: at most
@@ -203,11 +188,6 @@ impl ObjectOptions {
     pub fn metadata(mut self, metadata: Metadata) -> Self {
         self.metadata = metadata;
         self
-    }
-
-    /// Whether an option is set that meta nodes ignore before state version 9.
-    pub(crate) fn needs_version_9(&self) -> bool {
-        self.multipart || !self.after.is_empty() || !self.metadata.is_empty() || self.if_version.is_some()
     }
 
     /// Announces the length of a put by [`create`](crate::Objects::create) or
@@ -330,7 +310,7 @@ mod tests {
         assert_eq!(spec().upload(UploadMode::Manual).origin(origin).check().unwrap().upload, UploadMode::Manual);
         assert_eq!(refused(spec().upload(UploadMode::Auto).check()), "upload");
         assert_eq!(refused(spec().upload_rate(0).check()), "upload rate");
-        assert_eq!(refused(spec().hold(Duration::ZERO).check()), "hold");
+        assert_eq!(refused(spec().ttl(Duration::ZERO).check()), "hold");
     }
 
     #[test]

@@ -35,7 +35,7 @@ pub struct ObjectStat {
     /// The user's pairs. A listing of the origin has none.
     pub metadata: Metadata,
     /// When its put began, by the writer's clock. If only the origin knows the object, this is the origin's time of its
-    /// last change, which data nodes of earlier releases omit.
+    /// last change.
     pub modified: Option<SystemTime>,
     /// The origin's ETag, if the origin has the object.
     pub etag: Option<String>,

@@ -194,8 +194,7 @@ impl StagedReader {
         // Several notices fit into the silence after which the read would move on to another node.
         let period = self.session.options.attempt_timeout.min(patience.left() / 2) / 4;
         let notice_ms = u32::try_from(period.as_millis()).unwrap_or(u32::MAX);
-        // An older node may have streamed more than the range.
-        let received = if range.is_none_or(|it| it.bytes == partial.whole.0 as u64) { partial.done as u64 } else { 0 };
+        let received = partial.done as u64;
         // A value's timeout is hard, so it must not wait behind the pages of a checkpoint.
         let reader = if patience.is_moving() { self.name } else { 0 };
         (

@@ -303,8 +303,7 @@ impl Control {
         }
     }
 
-    /// Sends `request` once to each meta node. Failures are only logged: a report is repeated, and older nodes lack the
-    /// call.
+    /// Sends `request` once to each meta node. Failures are only logged: a report is repeated.
     pub(crate) async fn report_paths(&self, request: &v1::ReportPathsRequest, deadline: Instant) {
         let call = &rpc::report_paths(request).into_encoded();
         let report = |address: String| async move {
@@ -454,7 +453,6 @@ impl Control {
         deadline: Instant,
     ) -> Result<Bytes, CallError> {
         let mut refused = 0;
-        let mut restamps = 0;
         loop {
             let call = make(self.request_id(group));
             let mut search = LeaderSearch::default();
@@ -475,7 +473,7 @@ impl Control {
             let attempts = Attempts { is_ambiguous, elapsed: self.clock.boot().saturating_sub(sent) };
             // Retry immediately the first time: after an idle period, one new ID is enough.
             let after = if refused == 0 { Duration::ZERO } else { retry::pause(refused) };
-            match request_ids::after_refusal(&refusal, attempts, restamps) {
+            match request_ids::after_refusal(&refusal, attempts) {
                 IdStep::Unknown => {
                     let cause = request_ids::explain(&refusal);
                     let why =
@@ -488,10 +486,7 @@ impl Control {
                 IdStep::Restamp(_) if Instant::now() + after >= deadline => {
                     return Err(CallError::Refused(refusal));
                 }
-                IdStep::Restamp(stamp) => {
-                    restamps += 1;
-                    self.record_log_time(group, stamp);
-                }
+                IdStep::Restamp(stamp) => self.record_log_time(group, stamp),
                 IdStep::Relearn => {
                     self.applied_ms.lock().remove(&group);
                     self.describe(deadline).await?;

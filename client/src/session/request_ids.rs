@@ -42,15 +42,12 @@ pub(crate) enum IdStep {
     Report,
 }
 
-/// Chooses the next step after `refusal`. `restamps` counts the earlier IDs of this command that were stale.
-pub(crate) fn after_refusal(refusal: &Refusal, attempts: Attempts, restamps: u32) -> IdStep {
+/// Chooses the next step after `refusal`.
+pub(crate) fn after_refusal(refusal: &Refusal, attempts: Attempts) -> IdStep {
     let is_invalid_id = matches!(Cause::of(refusal), Cause::StampAhead | Cause::UnusableId);
     match refusal {
         Refusal::StaleRequest(it) if attempts.is_ambiguous && !was_stale_when_sent(it, attempts) => IdStep::Unknown,
-        Refusal::StaleRequest(it) if restamps.is_multiple_of(2) => IdStep::Restamp(it.floor_ms.saturating_add(1)),
-        // First-release meta nodes report the lower end of the outcome retention window. It keeps advancing, so a stamp
-        // just above it is stale on arrival. Every second restamp therefore uses the middle of the window.
-        Refusal::StaleRequest(it) => IdStep::Restamp(it.floor_ms.saturating_add(millis(OUTCOME_KEPT / 2))),
+        Refusal::StaleRequest(it) => IdStep::Restamp(it.floor_ms.saturating_add(1)),
         _ if is_invalid_id && attempts.is_ambiguous => IdStep::Unknown,
         // The group was restored from a backup and counts from an earlier log time.
         _ if is_invalid_id => IdStep::Relearn,
@@ -87,17 +84,8 @@ mod tests {
     }
 
     #[test]
-    fn a_new_stamp_stays_valid_for_a_minute_with_either_kind_of_floor() {
-        let is_fresh = |stamp: u64, now: u64| stamp <= now && stamp + KEPT_MS > now;
-        // The floor is either the current log time or the lower end of the retention window.
-        for (floor, restamps) in [(HOUR_MS - 1, 0), (HOUR_MS - KEPT_MS, 1)] {
-            let IdStep::Restamp(stamp) = after_refusal(&stale(floor, 7), UNAMBIGUOUS, restamps) else {
-                panic!("{floor}")
-            };
-            for later in [0, 1, 59_999] {
-                assert!(is_fresh(stamp, HOUR_MS + later), "{floor}: {stamp}, {later} ms later");
-            }
-        }
+    fn a_new_stamp_lies_just_above_the_floor() {
+        assert_eq!(after_refusal(&stale(HOUR_MS - 1, 7), UNAMBIGUOUS), IdStep::Restamp(HOUR_MS));
     }
 
     #[test]
@@ -106,19 +94,19 @@ mod tests {
         let second = Duration::from_secs(1);
         // The ID became stale 500 ms before the refusal: it was valid 1 s earlier, but not 100 ms earlier.
         let refusal = stale(7 + KEPT_MS + 500, 7);
-        assert_eq!(after_refusal(&refusal, attempts(second), 0), IdStep::Unknown);
-        assert_eq!(after_refusal(&refusal, attempts(second / 10), 0), IdStep::Restamp(7 + KEPT_MS + 501));
+        assert_eq!(after_refusal(&refusal, attempts(second)), IdStep::Unknown);
+        assert_eq!(after_refusal(&refusal, attempts(second / 10)), IdStep::Restamp(7 + KEPT_MS + 501));
         // The client's clock may be one percent slow.
         let refusal = stale(7 + KEPT_MS + 60_001, 7);
-        assert_eq!(after_refusal(&refusal, attempts(60 * second), 0), IdStep::Unknown);
-        assert!(matches!(after_refusal(&refusal, attempts(59 * second), 0), IdStep::Restamp(_)));
+        assert_eq!(after_refusal(&refusal, attempts(60 * second)), IdStep::Unknown);
+        assert!(matches!(after_refusal(&refusal, attempts(59 * second)), IdStep::Restamp(_)));
         let ahead = Refusal::malformed("request.applied_ms", 1, 2);
-        assert_eq!(after_refusal(&ahead, attempts(second), 0), IdStep::Unknown);
+        assert_eq!(after_refusal(&ahead, attempts(second)), IdStep::Unknown);
     }
 
     #[test]
     fn a_stamp_ahead_of_the_group_is_relearned_and_other_refusals_are_reported() {
-        assert_eq!(after_refusal(&Refusal::malformed("request.applied_ms", 1, 2), UNAMBIGUOUS, 0), IdStep::Relearn);
-        assert_eq!(after_refusal(&Refusal::malformed("name", 1, 2), UNAMBIGUOUS, 0), IdStep::Report);
+        assert_eq!(after_refusal(&Refusal::malformed("request.applied_ms", 1, 2), UNAMBIGUOUS), IdStep::Relearn);
+        assert_eq!(after_refusal(&Refusal::malformed("name", 1, 2), UNAMBIGUOUS), IdStep::Report);
     }
 }

@@ -232,7 +232,7 @@ impl View {
     pub(crate) fn apply_describe(&mut self, reply: v1::DescribeReply) -> Result<(), CallError> {
         let expected = self.cluster.keyring().cluster();
         if reply.cluster[..] != expected.0 {
-            let found: String = reply.cluster.iter().map(|byte| format!("{byte:02x}")).collect();
+            let found = hex::encode(&reply.cluster);
             let why = if found.is_empty() {
                 "the node belongs to no cluster yet: see raft-admin health".to_owned()
             } else {

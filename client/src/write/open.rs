@@ -308,22 +308,13 @@ async fn request_grant(
         slabs: width,
         turn: sequence,
     };
-    let reply = if pool_key.terms == Terms::default() {
-        session.control.command(shard, Duplicate::Harmless, |id| rpc::grant(&make(id)), deadline).await?
-    } else {
-        let Terms { copies, hold_ms, bulk, pages } = pool_key.terms;
-        let waited_ms = u32::try_from(millis(waits_since.elapsed())).unwrap_or(u32::MAX);
-        let waited_ms = if pages { Some(waited_ms) } else { None };
-        let make = |request| v1::GrantWithRequest {
-            grant: Some(make(request)),
-            copies: copies.into(),
-            hold_ms,
-            bulk,
-            waited_ms,
-        };
-        let call = if pages { rpc::grant_pages } else { rpc::grant_with };
-        session.control.command(shard, Duplicate::Harmless, |id| call(&make(id)), deadline).await?
-    };
+    let Terms { copies, hold_ms, bulk, pages } = pool_key.terms;
+    let waited_ms = u32::try_from(millis(waits_since.elapsed())).unwrap_or(u32::MAX);
+    let waited_ms = if pages { Some(waited_ms) } else { None };
+    let make =
+        |request| v1::GrantWithRequest { grant: Some(make(request)), copies: copies.into(), hold_ms, bulk, waited_ms };
+    let call = if pages { rpc::grant_pages } else { rpc::grant_with };
+    let reply = session.control.command(shard, Duplicate::Harmless, |id| call(&make(id)), deadline).await?;
     if let Some(queued) = reply.queued {
         return Ok(Answer::Queued(queued));
     }

@@ -53,13 +53,8 @@ impl PutOptions {
     }
 
     /// Removes each value this long after its commit, 1 ms to 30 days. Time without a shard leader does not count.
-    pub const fn ttl(self, hold: Duration) -> Self {
-        Self { hold: Some(hold), ..self }
-    }
-
-    /// Another name for [`ttl`](Self::ttl).
-    pub const fn hold(self, hold: Duration) -> Self {
-        self.ttl(hold)
+    pub const fn ttl(self, ttl: Duration) -> Self {
+        Self { hold: Some(ttl), ..self }
     }
 
     /// Frees the holders' memory as soon as the values are journaled. This suits data that is not read soon.

@@ -145,20 +145,3 @@ async fn namespaces_are_created_once_and_listed() {
     assert_eq!((blocks.info().copies, blocks.info().least), (2, 2));
     client.close().await.unwrap();
 }
-
-/// The fake cluster has no services for objects, like a cluster of an earlier release.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_without_objects_is_reported_as_too_old() {
-    use quarry_client::{ObjectError, ObjectsSpec, OriginUrl};
-    let (_fake, client, _values) = crate::durable_cluster(2, Options::default()).await;
-    let origin: OriginUrl = "folder://saved".parse().unwrap();
-    assert_eq!(client.object_policy("kv").await.unwrap(), None);
-    for error in [
-        client.objects("kv").await.unwrap_err(),
-        client.create_objects(ObjectsSpec::new("saved")).await.unwrap_err(),
-        client.create_objects(ObjectsSpec::new("saved").origin(origin.clone())).await.unwrap_err(),
-        client.check_origin(&origin, true).await.unwrap_err(),
-    ] {
-        assert!(matches!(error, ObjectError::ClusterTooOld), "{error}");
-    }
-}

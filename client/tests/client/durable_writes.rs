@@ -10,13 +10,13 @@ const DAY: Duration = Duration::from_secs(24 * 3600);
 #[tokio::test(flavor = "multi_thread")]
 async fn only_puts_with_equal_options_share_a_slab() {
     let (fake, _client, values) = durable_cluster(2, Options { idle: DAY, ..Options::default() }).await;
-    let held = values.with_put_options(PutOptions::new().copies(3).hold(30 * DAY));
+    let held = values.with_put_options(PutOptions::new().copies(3).ttl(30 * DAY));
     let bulk = values.with_put_options(PutOptions::new().bulk(true));
     values.put("{tag}1", "value").await.unwrap();
     held.put("{tag}2", "value").await.unwrap();
     held.fresh().put("{tag}3", "value").await.unwrap();
     bulk.reserve("{tag}4", 5).await.unwrap().put(PutMode::Create).await.unwrap();
-    assert_eq!(fake.faults().journals.terms, [(3, 2_592_000_000, false), (0, 0, true)]);
+    assert_eq!(fake.faults().journals.terms, [(0, 0, false), (3, 2_592_000_000, false), (0, 0, true)]);
     assert_eq!(fake.grants().len(), 3);
 }
 
@@ -28,10 +28,10 @@ async fn options_out_of_range_or_for_a_cache_are_refused_before_any_grant() {
     for (namespace, options, name) in [
         (&durable, none.copies(0), "copies"),
         (&durable, none.copies(4), "copies"),
-        (&durable, none.hold(Duration::from_micros(999)), "hold"),
-        (&durable, none.hold(30 * DAY + Duration::from_millis(1)), "hold"),
+        (&durable, none.ttl(Duration::from_micros(999)), "hold"),
+        (&durable, none.ttl(30 * DAY + Duration::from_millis(1)), "hold"),
         (&cache, none.copies(2), "copies"),
-        (&cache, none.hold(DAY), "hold"),
+        (&cache, none.ttl(DAY), "hold"),
         (&cache, none.bulk(true), "bulk"),
     ] {
         let values = namespace.with_put_options(options);

@@ -75,8 +75,6 @@ pub(crate) struct Faults {
     pub(crate) refuse_grants: VecDeque<Refusal>,
     /// Commands that are lost before they reach a meta node.
     pub(crate) lose_commands: u32,
-    /// Meta nodes refuse old request IDs as those of the first release do.
-    pub(crate) first_release: bool,
     /// Overrides the requested lease.
     pub(crate) lease_ms: Option<u32>,
     /// Grants are signed with an uncertified key.
@@ -93,7 +91,7 @@ pub(crate) struct Faults {
     pub(crate) revocations: u64,
     /// Refusals for the next pins.
     pub(crate) refuse_pins: VecDeque<Refusal>,
-    /// Caps the duration of pins and renewals.
+    /// Caps the duration of new pins.
     pub(crate) pin_ms_max: Option<u32>,
     /// Overrides the requested grant TTL.
     pub(crate) ttl: Option<Duration>,
@@ -546,12 +544,10 @@ impl ClusterState {
         if found_ms > state.now_ms {
             return Err(Refusal::malformed("request.applied_ms", state.now_ms, found_ms));
         }
-        let Some(forgotten_ms) = state.now_ms.checked_sub(millis(OUTCOME_KEPT)).filter(|floor| found_ms <= *floor)
-        else {
+        if found_ms + millis(OUTCOME_KEPT) > state.now_ms {
             return Ok(());
-        };
-        let floor_ms = if self.faults.lock().first_release { forgotten_ms } else { state.now_ms - 1 };
-        Err(Refusal::StaleRequest(v1::StaleRequest { floor_ms, found_ms }))
+        }
+        Err(Refusal::StaleRequest(v1::StaleRequest { floor_ms: state.now_ms - 1, found_ms }))
     }
 
     fn holder(&self, node: u64) -> Option<&Holder> {
@@ -923,11 +919,6 @@ impl Control for MetaServer {
         Ok(Response::new(v1::CreateNamespaceReply { namespace: Some(created), applied_ms: state.now_ms }))
     }
 
-    async fn grant(&self, request: Request<v1::GrantRequest>) -> Reply<v1::GrantReply> {
-        self.check_leader(request.get_ref().shard).await?;
-        Ok(Response::new(self.cluster.grant(request.get_ref())?))
-    }
-
     async fn seal(&self, request: Request<v1::SealRequest>) -> Reply<v1::SealReply> {
         let request = request.into_inner();
         let grant = convert::grant_id(request.grant)?;
@@ -953,25 +944,16 @@ impl Control for MetaServer {
         Ok(Response::new(self.cluster.pin(request.get_ref())?))
     }
 
-    async fn renew_pin(&self, request: Request<v1::RenewPinRequest>) -> Reply<v1::RenewPinReply> {
-        let request = request.into_inner();
-        self.check_leader(request.shard).await?;
+    async fn keep_pins(&self, request: Request<v1::KeepPinsRequest>) -> Reply<v1::KeepPinsReply> {
+        let v1::KeepPinsRequest { shard, pin_ms, mut renew, release, .. } = request.into_inner();
+        assert!(pin_ms > 0, "a shard refuses this duration");
+        self.check_leader(shard).await?;
         let mut state = self.cluster.state.lock();
-        self.cluster.admit(&mut state, request.request)?;
-        if !request.pin.is_some_and(|pin| state.pins.contains_key(&pin.number)) {
-            return Err(Refusal::UnknownPin(v1::UnknownPin { pin: request.pin }).into());
+        for pin in release {
+            state.pins.remove(&pin.number);
         }
-        let duration_ms = request.duration_ms.min(self.cluster.faults.lock().pin_ms_max.unwrap_or(u32::MAX));
-        let applied_ms = state.now_ms;
-        Ok(Response::new(v1::RenewPinReply { duration_ms, until_ms: 0, applied_ms }))
-    }
-
-    async fn release_pin(&self, request: Request<v1::ReleasePinRequest>) -> Reply<v1::ReleasePinReply> {
-        let request = request.into_inner();
-        self.check_leader(request.shard).await?;
-        let mut state = self.cluster.state.lock();
-        let held = state.pins.remove(&request.pin.unwrap_or_default().number).is_some();
-        Ok(Response::new(v1::ReleasePinReply { held, applied_ms: state.now_ms }))
+        renew.retain(|pin| !state.pins.contains_key(&pin.number));
+        Ok(Response::new(v1::KeepPinsReply { ended: renew }))
     }
 
     async fn exists(&self, request: Request<v1::ExistsRequest>) -> Reply<v1::ExistsReply> {

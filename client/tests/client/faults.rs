@@ -209,36 +209,30 @@ async fn no_space_is_retried_unless_it_is_terminal() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn commands_succeed_after_idle_hours_on_current_and_first_release_servers() {
-    for first_release in [false, true] {
-        let (fake, client, blocks) = cluster(2, Options::default()).await;
-        fake.faults().first_release = first_release;
-        let silence = || fake.advance_log_time(Duration::from_secs(3 * 3600));
-        silence();
-        client.create_namespace(NamespaceSpec::cache("other")).await.unwrap();
-        silence();
-        blocks.put("key", "value").await.unwrap();
-        silence();
-        let pin = blocks.pin(&[Key::new("key").unwrap()], Duration::from_secs(60)).await.unwrap();
-        silence();
-        pin.renew(Duration::from_secs(90)).await.unwrap();
-        silence();
-        assert!(blocks.delete("key").await.unwrap().is_some());
-        let calls = client.stats().control_calls;
-        // One attempt with the stale ID and one with a new ID. First-release meta nodes need a third.
-        let attempts = if first_release { 3 } else { 2 };
-        for method in ["Pin", "RenewPin", "Delete"] {
-            assert_eq!(calls[method], attempts, "first release: {first_release}, {method}");
-        }
-        // Many concurrent puts that all need a new slab.
-        silence();
-        let items =
-            (0..300).map(|number| PutItem::create(Key::new(format!("{number}")).unwrap(), content(number, 5_000)));
-        for result in blocks.put_many(items.collect()).await {
-            result.unwrap();
-        }
-        client.close().await.unwrap();
+async fn commands_succeed_after_idle_hours() {
+    let (fake, client, blocks) = cluster(2, Options::default()).await;
+    let silence = || fake.advance_log_time(Duration::from_secs(3 * 3600));
+    silence();
+    client.create_namespace(NamespaceSpec::cache("other")).await.unwrap();
+    silence();
+    blocks.put("key", "value").await.unwrap();
+    silence();
+    let pin = blocks.pin(&[Key::new("key").unwrap()], Duration::from_secs(60)).await.unwrap();
+    silence();
+    pin.renew(Duration::from_secs(90)).await.unwrap();
+    silence();
+    assert!(blocks.delete("key").await.unwrap().is_some());
+    let calls = client.stats().control_calls;
+    // One attempt with the stale ID and one with a new ID.
+    assert_eq!(["Pin", "Delete"].map(|method| calls[method]), [2, 2]);
+    assert_eq!(calls["KeepPins"], 1, "a renewal has no ID");
+    // Many concurrent puts that all need a new slab.
+    silence();
+    let items = (0..300).map(|number| PutItem::create(Key::new(format!("{number}")).unwrap(), content(number, 5_000)));
+    for result in blocks.put_many(items.collect()).await {
+        result.unwrap();
     }
+    client.close().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

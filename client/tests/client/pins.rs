@@ -161,15 +161,9 @@ async fn a_pin_lasts_no_longer_than_the_shard_granted() {
     blocks.put("key", content(1, 3_000)).await.unwrap();
     fake.faults().pin_ms_max = Some(10_000);
     let pin = blocks.pin(&[key("key")], MINUTE).await.unwrap();
-    for _ in 0..2 {
-        clock.ahead_ms.fetch_add(5_000, Ordering::SeqCst);
-        pin.get("key").await.unwrap().unwrap();
-        pin.renew(MINUTE).await.unwrap();
-    }
-    clock.ahead_ms.fetch_add(10_000, Ordering::SeqCst);
-    assert!(matches!(pin.get("key").await, Err(GetError::PinOver)));
-    let pin = blocks.pin(&[key("key")], MINUTE).await.unwrap();
-    clock.ahead_ms.fetch_add(10_000, Ordering::SeqCst);
+    clock.ahead_ms.fetch_add(5_000, Ordering::SeqCst);
+    pin.get("key").await.unwrap().unwrap();
+    clock.ahead_ms.fetch_add(5_000, Ordering::SeqCst);
     assert!(matches!(pin.get("key").await, Err(GetError::PinOver)));
     client.close().await.unwrap();
 }

@@ -112,7 +112,7 @@ async fn a_large_call_is_committed_slab_by_slab() {
     }
     let stats = client.stats();
     assert_eq!(fake.grants()[0], 63, "the first grant covers the demand up to the slab size limit");
-    assert!(stats.control_calls["Commit"] <= stats.control_calls["Grant"], "{stats:?}");
+    assert!(stats.control_calls["Commit"] <= stats.control_calls["GrantWith"], "{stats:?}");
     assert!(stats.put_time.fabric > Duration::ZERO && stats.put_time.commit > Duration::ZERO);
     client.close().await.unwrap();
 }

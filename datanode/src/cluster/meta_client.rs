@@ -19,7 +19,6 @@ use quarry_wire::{
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
-    sync::Arc,
     time::Duration,
 };
 use tokio::{
@@ -199,26 +198,6 @@ impl MetaClient {
     ) -> Result<R, LeaderCallError> {
         let reply = self.send_to_leader(group, call.into_encoded(), deadline).await?;
         R::from_bytes(reply).map_err(|status| LeaderCallError::Deadline { last: status.message().to_owned() })
-    }
-
-    /// Like [`MetaClient::call_leader`], but returns `None` as soon as a meta node of an older release lacks the call.
-    pub(crate) async fn call_leader_if_known<R: Reply + Send + 'static>(
-        self: &Arc<Self>,
-        group: u32,
-        call: impl Fn() -> Rpc<R>,
-        deadline: Instant,
-    ) -> Result<Option<R>, LeaderCallError> {
-        let reply = self.try_leader(group, deadline, move |address, until| {
-            let metas = Arc::clone(self);
-            let call = call();
-            Box::pin(async move {
-                match metas.call_at(&address, call, until).await {
-                    Err(status) if status.code() == Code::Unimplemented => Ok(None),
-                    reply => reply.map(Some),
-                }
-            })
-        });
-        reply.await
     }
 
     fn send_to_leader(&self, group: u32, call: Encoded, deadline: Instant) -> Pending<'_, LeaderCallError> {

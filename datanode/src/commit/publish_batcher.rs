@@ -9,15 +9,11 @@
 //!
 //! A publish that is cancelled in the queue is not sent. One that is cancelled in flight does not affect the rest of
 //! its batch. A call ends no later than the last deadline of its publishes.
-//!
-//! A meta node without batch support refuses a batch as malformed, without side effects. The batcher then sends its
-//! publishes individually.
 
 use crate::cluster::meta_client::MetaClient;
 use parking_lot::Mutex;
 use quarry_proto::{
     call_id::CallId,
-    refusal::Refusal,
     rpc,
     v1::{self, publish_answer},
 };
@@ -47,8 +43,6 @@ const LATE_AFTER: Duration = Duration::from_millis(100);
 const LATE_MAX: usize = 64;
 /// Size of a full batch, about one log entry. Larger batches gain nothing.
 const CALL_BYTES: usize = COMMAND_BYTES_MAX;
-/// How long batching stays disabled for a meta node that refused a batch.
-const UNBATCHED_PERIOD: Duration = Duration::from_secs(30);
 
 pub(crate) type PublishResult = Result<v1::PublishReply, Status>;
 
@@ -82,7 +76,7 @@ impl PublishTransport for MetaClient {
 /// Keeps one queue of publishes per meta node.
 pub(crate) struct PublishBatcher<C> {
     transport: Arc<C>,
-    /// By address. An entry exists only while calls are in flight or batching is disabled.
+    /// By address. An entry exists only while calls are in flight.
     queues: Mutex<BTreeMap<String, MetaQueue>>,
 }
 
@@ -95,7 +89,6 @@ struct MetaQueue {
     waiting: VecDeque<QueuedPublish>,
     /// Total size of `waiting`.
     bytes: usize,
-    unbatched_until: Option<Instant>,
 }
 
 struct QueuedPublish {
@@ -143,8 +136,6 @@ impl MetaQueue {
 enum Dispatch {
     /// Immediately, as the only call in flight. Later publishes queue behind it.
     First(v1::PublishRequest),
-    /// Immediately, because batching is disabled.
-    Unbatched(v1::PublishRequest),
     /// In a later batch.
     Queued(oneshot::Receiver<PublishResult>),
     /// Immediately, in this full batch.
@@ -186,7 +177,6 @@ impl<C: PublishTransport> PublishBatcher<C> {
                 let mut call = InFlightCall::new(Arc::clone(&self), address.clone());
                 call.run(self.send_single(&address, publish, until)).await
             }
-            Dispatch::Unbatched(publish) => self.send_single(&address, publish, until).await,
             Dispatch::Queued(answer) => wait_for_result(answer).await,
             Dispatch::Full(answer, batch) => {
                 tokio::spawn(InFlightCall::new(self, address).send(batch));
@@ -201,10 +191,6 @@ impl<C: PublishTransport> PublishBatcher<C> {
             queues.insert(address.to_owned(), MetaQueue { in_flight: 1, ..MetaQueue::default() });
             return Dispatch::First(publish);
         };
-        match queue.unbatched_until {
-            Some(until) if Instant::now() < until => return Dispatch::Unbatched(publish),
-            _ => queue.unbatched_until = None,
-        }
         if queue.in_flight < PARTIAL_IN_FLIGHT_MAX && queue.waiting.is_empty() {
             queue.in_flight += 1;
             return Dispatch::First(publish);
@@ -225,7 +211,7 @@ impl<C: PublishTransport> PublishBatcher<C> {
         let count = if was_late { &mut queue.late } else { &mut queue.in_flight };
         *count -= 1;
         let next = queue.take_batch();
-        if queue.in_flight == 0 && queue.late == 0 && queue.unbatched_until.is_none() {
+        if queue.in_flight == 0 && queue.late == 0 {
             queues.remove(address);
         }
         next
@@ -296,49 +282,21 @@ impl<C: PublishTransport> InFlightCall<C> {
             Err(several) => several,
         };
         let Some(until) = batch.iter().map(|waiting| waiting.until).max() else { return };
-        // Keep the originals in case they must be resent individually. Large fields are reference counted.
-        let publishes: Vec<v1::PublishRequest> = batch.iter().map(|waiting| waiting.publish.clone()).collect();
+        let (publishes, answers): (Vec<_>, Vec<_>) = batch.into_iter().map(|it| (it.publish, it.answer)).unzip();
         let call = batcher.transport.send(&address, publishes, until);
-        let failed = match self.run(timeout_at(until, call)).await {
-            Ok(Ok(results)) if results.len() == batch.len() => {
-                for (waiting, answer) in batch.into_iter().zip(results) {
-                    waiting.complete(answer);
-                }
-                return;
+        let fail_all = |status: Status| vec![Err(status); answers.len()];
+        let results = match self.run(timeout_at(until, call)).await {
+            Ok(Ok(results)) if results.len() == answers.len() => results,
+            Ok(Ok(results)) => {
+                fail_all(Status::internal(format!("{} answers to {} publishes", results.len(), answers.len())))
             }
-            Ok(Ok(results)) => Status::internal(format!("{} answers to {} publishes", results.len(), batch.len())),
-            Ok(Err(status)) => status,
-            Err(_) => timed_out(),
+            Ok(Err(status)) => fail_all(status),
+            Err(_) => fail_all(timed_out()),
         };
-        if matches!(Refusal::from_status(&failed), Some(Refusal::Malformed(_))) {
-            batcher.disable_batching(&address);
-            for waiting in batch {
-                let batcher = Arc::clone(&batcher);
-                let address = address.clone();
-                tokio::spawn(async move { batcher.send_queued(&address, waiting).await });
-            }
-            return;
+        for (answer, result) in answers.into_iter().zip(results) {
+            // The caller may have stopped waiting.
+            drop(answer.send(result));
         }
-        for waiting in batch {
-            waiting.complete(Err(failed.clone()));
-        }
-    }
-}
-
-impl<C> PublishBatcher<C> {
-    /// Disables batching to this meta node for [`UNBATCHED_PERIOD`].
-    fn disable_batching(&self, address: &str) {
-        tracing::info!(address, "meta node does not support batched publishes, sending them individually");
-        if let Some(queue) = self.queues.lock().get_mut(address) {
-            queue.unbatched_until = Some(Instant::now() + UNBATCHED_PERIOD);
-        }
-    }
-}
-
-impl QueuedPublish {
-    fn complete(self, answer: PublishResult) {
-        // The caller may have stopped waiting.
-        drop(self.answer.send(answer));
     }
 }
 
@@ -382,6 +340,7 @@ pub(crate) fn split_reply(reply: v1::PublishReply, count: usize) -> Vec<PublishR
 #[cfg(test)]
 mod tests {
     use super::*;
+    use quarry_proto::refusal::Refusal;
     use std::sync::atomic::{AtomicBool, Ordering};
     use tokio::{sync::Semaphore, task::JoinHandle};
 
@@ -394,7 +353,6 @@ mod tests {
         /// The request id of each call, and those of its publishes.
         names: Mutex<Vec<(String, Vec<String>)>>,
         permits: Semaphore,
-        supports_batches: AtomicBool,
         lost: AtomicBool,
     }
 
@@ -411,9 +369,6 @@ mod tests {
             let names = publishes.iter().map(|publish| publish.request_id.clone()).collect();
             self.names.lock().push((own, names));
             self.permits.acquire().await.unwrap().forget();
-            if slots.len() > 1 && !self.supports_batches.load(Ordering::SeqCst) {
-                return Err(Refusal::malformed("grant", "one", "none").into());
-            }
             if self.lost.load(Ordering::SeqCst) {
                 return Err(Status::unavailable("the connection broke"));
             }
@@ -434,13 +389,7 @@ mod tests {
     impl Fixture {
         fn new() -> Self {
             let (calls, names, permits) = (Mutex::default(), Mutex::default(), Semaphore::new(0));
-            let meta = FakeMeta {
-                calls,
-                names,
-                permits,
-                supports_batches: AtomicBool::new(true),
-                lost: AtomicBool::new(false),
-            };
+            let meta = FakeMeta { calls, names, permits, lost: AtomicBool::new(false) };
             let meta = Arc::new(meta);
             Self { batcher: PublishBatcher::new(Arc::clone(&meta)), meta, started: Instant::now() }
         }
@@ -512,21 +461,10 @@ mod tests {
         fixture.release_calls(1).await;
         all.push(fixture.publish(4, 9).await);
         fixture.release_calls(2).await;
-        fixture.meta.supports_batches.store(false, Ordering::SeqCst);
-        all.extend([fixture.publish(5, 9).await, fixture.publish(6, 9).await, fixture.publish(7, 9).await]);
-        fixture.release_calls(4).await;
         let names = |ids: &[&str]| ids.iter().map(|id| (*id).to_owned()).collect::<Vec<_>>();
         let alone = |id: &str| (id.to_owned(), names(&[""]));
         let batch = |ids: &[&str]| (String::new(), names(ids));
-        let expected = [
-            alone("call-1"),
-            batch(&["call-2", "call-3"]),
-            alone("call-4"),
-            alone("call-5"),
-            batch(&["call-6", "call-7"]),
-            alone("call-6"),
-            alone("call-7"),
-        ];
+        let expected = [alone("call-1"), batch(&["call-2", "call-3"]), alone("call-4")];
         assert_eq!(*fixture.meta.names.lock(), expected);
         for publish in all {
             applied(publish.await.unwrap());
@@ -615,35 +553,6 @@ mod tests {
         assert_eq!(fixture.started.elapsed().as_secs(), 5);
         fixture.release_calls(1).await;
         assert_eq!(applied(next.await.unwrap()), 4);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_refused_batch_disables_batching_temporarily() {
-        let fixture = Fixture::new();
-        fixture.meta.supports_batches.store(false, Ordering::SeqCst);
-        let first = fixture.publish(1, 9).await;
-        let others = [fixture.publish(2, 9).await, fixture.publish(3, 9).await];
-        fixture.release_calls(4).await;
-        assert_eq!(fixture.calls(), [vec![1], vec![2, 3], vec![2], vec![3]]);
-        let answered = [first].into_iter().chain(others).zip(1..);
-        for (publish, slot) in answered {
-            assert_eq!(applied(publish.await.unwrap()), slot);
-        }
-        let alone = [fixture.publish(4, 9).await, fixture.publish(5, 9).await];
-        assert_eq!(fixture.calls()[4..], [[4], [5]], "batching is disabled");
-        fixture.release_calls(2).await;
-        for (publish, slot) in alone.into_iter().zip(4..) {
-            assert_eq!(applied(publish.await.unwrap()), slot);
-        }
-        // The meta node may have been upgraded by then.
-        tokio::time::advance(UNBATCHED_PERIOD).await;
-        fixture.meta.supports_batches.store(true, Ordering::SeqCst);
-        let again = [fixture.publish(6, 99).await, fixture.publish(7, 99).await, fixture.publish(8, 99).await];
-        fixture.release_calls(2).await;
-        assert_eq!(fixture.calls()[6..], [vec![6], vec![7, 8]]);
-        for publish in again {
-            applied(publish.await.unwrap());
-        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -7,7 +7,6 @@
 //! two sessions are discarded, because the next session begins with an inventory.
 
 use crate::{
-    calls::refusals,
     durable::{
         offer::{Dialogue, PageIndex, Reply, Report, Step},
         positions::Positions,
@@ -35,7 +34,6 @@ use tokio::{
     time::{Instant, timeout, timeout_at},
 };
 use tokio_util::sync::CancellationToken;
-use tonic::Code;
 
 /// Timeout of one report, including the leader search.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -220,15 +218,7 @@ impl Reporter {
                 position: self.positions.get(shard),
             };
             let link = metas.link(&address);
-            Box::pin(async move {
-                match link?.call(rpc::report_pages(&request), deadline).await {
-                    // An older meta node must not count as unreachable, because it still serves cache commits.
-                    Err(status) if status.code() == Code::Unimplemented => {
-                        Err(refusals::not_ready("the meta node does not support durable values", 1_000).into())
-                    }
-                    reply => reply,
-                }
-            })
+            Box::pin(async move { link?.call(rpc::report_pages(&request), deadline).await })
         });
         let mut reply = call.await.map_err(|error| error.to_string())?;
         if let Some(position) = reply.position.take() {

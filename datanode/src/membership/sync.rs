@@ -50,7 +50,7 @@ impl ClusterSync {
         self.shard_count.subscribe()
     }
 
-    /// Records the shard count of `generation`. Older builds send 0, which is ignored.
+    /// Records the shard count of `generation`. A meta node that knows none yet sends 0, which is ignored.
     pub(crate) fn see_shard_count(&self, generation: Generation, shards: u32) {
         self.shard_count.send_if_modified(|stored| {
             let is_current = shards > 0 && stored.is_none_or(|(newest, _)| newest <= generation);

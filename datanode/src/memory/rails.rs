@@ -1,7 +1,7 @@
 //! Rails: the providers and local addresses through which clients reach this node's memory.
 //!
-//! Each rail has its own ports, lanes and readers. A region record names one rail, which is all that an older client
-//! uses. Clients judge for themselves whether a rail works; the node only knows whether its interface has a link.
+//! Each rail has its own ports, lanes and readers. A region record names one rail, and `DescribeFabric` the
+//! others. Clients judge for themselves whether a rail works; the node only knows whether its interface has a link.
 //!
 //! `Store` owns the rails, and `rail_upkeep` refreshes them. A *reader* is an endpoint through which clients read.
 //!

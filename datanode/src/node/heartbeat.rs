@@ -102,9 +102,8 @@ impl Heartbeats {
         if request.regions.is_empty() {
             return;
         }
-        // An older meta node lacks this call, and notices the stop by the missing heartbeats.
         let deadline = Instant::now() + DEREGISTER_TIMEOUT;
-        let call = self.cluster.metas().call_leader_if_known(DIRECTORY, || rpc::deregister(&request), deadline);
+        let call = self.cluster.metas().call_leader(DIRECTORY, rpc::deregister(&request), deadline);
         if let Err(error) = call.await {
             tracing::warn!(%error, "deregistration failed: the cluster notices the stop by its timeout");
         }

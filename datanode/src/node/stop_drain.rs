@@ -9,7 +9,7 @@ use quarry_cluster::{
     drain_tracker::{DrainTracker, Totals, Until, Verdict},
 };
 use quarry_proto::{rpc, v1};
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
 /// How long the node looks for the directory's leader at first. It covers an election or one unanswered attempt, and is
@@ -21,8 +21,6 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Why the node stops without a complete drain.
 #[derive(Debug, thiserror::Error)]
 enum Incomplete {
-    #[error("the meta nodes run an older release")]
-    OlderRelease,
     #[error("a call to a leader failed: {0}")]
     Call(#[from] LeaderCallError),
     #[error("{0}")]
@@ -34,7 +32,7 @@ enum Incomplete {
 }
 
 /// Waits at most for `limit` until nothing depends on the memory that `stop` names, and logs the result.
-pub(super) async fn run(metas: &Arc<MetaClient>, stop: &v1::AnnounceStopRequest, limit: Duration) {
+pub(super) async fn run(metas: &MetaClient, stop: &v1::AnnounceStopRequest, limit: Duration) {
     tracing::info!(?limit, "the data node moves its cache values to other nodes before it stops");
     let mut tracker = DrainTracker::new(Until::Unused);
     let result = timeout(limit, wait(metas, stop, &mut tracker)).await.unwrap_or(Err(Incomplete::TimedOut));
@@ -48,7 +46,7 @@ pub(super) async fn run(metas: &Arc<MetaClient>, stop: &v1::AnnounceStopRequest,
 }
 
 async fn wait(
-    metas: &Arc<MetaClient>,
+    metas: &MetaClient,
     stop: &v1::AnnounceStopRequest,
     tracker: &mut DrainTracker,
 ) -> Result<(), Incomplete> {
@@ -77,9 +75,8 @@ async fn wait(
 }
 
 /// Has the directory begin or continue the drain. Returns the number of shards.
-async fn announce(metas: &Arc<MetaClient>, stop: &v1::AnnounceStopRequest, limit: Duration) -> Result<u32, Incomplete> {
-    let reply = metas.call_leader_if_known(DIRECTORY, || rpc::announce_stop(stop), Instant::now() + limit).await?;
-    let reply = reply.ok_or(Incomplete::OlderRelease)?;
+async fn announce(metas: &MetaClient, stop: &v1::AnnounceStopRequest, limit: Duration) -> Result<u32, Incomplete> {
+    let reply = metas.call_leader(DIRECTORY, rpc::announce_stop(stop), Instant::now() + limit).await?;
     match reply.obstacle {
         Some(why) => Err(Incomplete::Obstacle(why)),
         None => Ok(reply.shards),

@@ -68,14 +68,13 @@ pub(crate) fn mark(mark: Option<v1::MissMark>) -> Result<MissMark, Refusal> {
 
 pub(crate) fn head_reply(head: HeadReply) -> v1::LookReply {
     let mut reply = v1::LookReply { origin_ms: head.at.0, ..Default::default() };
-    if let Some(Stored { etag, version_id, length, content_type, uploaded_as, md5, metadata, modified }) = head.object {
+    if let Some(Stored { etag, length, content_type, uploaded_as, md5, metadata, modified }) = head.object {
         let (version, checksum) = uploaded_as.map_or((None, 0), |(version, sum)| (Some(version.into()), sum.0));
         let metadata = metadata.into();
         let modified_ms = modified.map_or(0, |time| time.0);
         let md5 = md5.map(Bytes::from_owner).unwrap_or_default();
         reply.object =
             Some(v1::OriginObject { etag, length, content_type, version, checksum, metadata, modified_ms, md5 });
-        reply.version_id = version_id.unwrap_or_default();
     }
     reply
 }
@@ -83,9 +82,8 @@ pub(crate) fn head_reply(head: HeadReply) -> v1::LookReply {
 pub(crate) fn list_reply(listing: Listing) -> v1::ListOriginReply {
     let mut reply = v1::ListOriginReply { resume: listing.resume.unwrap_or_default().into(), ..Default::default() };
     for Entry { key, etag, length, modified, is_archived } in listing.entries {
-        let list = if key.is_portable() { &mut reply.entries } else { &mut reply.read_only };
         let modified_ms = modified.map_or(0, |time| time.0);
-        list.push(v1::list_origin_reply::Entry {
+        reply.entries.push(v1::list_origin_reply::Entry {
             key: Bytes::copy_from_slice(key.as_ref()),
             etag,
             length,

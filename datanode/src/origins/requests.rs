@@ -8,7 +8,7 @@ use super::{
 };
 use crate::calls::scope::in_current_call;
 use futures::future::BoxFuture;
-use quarry_origin::{Change, ListRequest, Origin, OriginTime, Revision, Step};
+use quarry_origin::{Change, ListRequest, Origin, OriginTime, Step};
 use quarry_proto::{objects, refusal::Refusal, v1};
 use quarry_wire::{ids::NamespaceId, units::millis};
 use std::{sync::Arc, time::Duration};
@@ -151,12 +151,11 @@ pub(crate) async fn delete(
 ) -> Result<Change, Refusal> {
     let key = objects::key(&request.key)?;
     messages::check_token("etag", &request.etag)?;
-    let found = Revision { etag: &request.etag, version_id: Some(&*request.version_id).filter(|id| !id.is_empty()) };
     let origin = match origin_of(namespaces, NamespaceId(request.namespace), deadline).await {
         Ok(origin) => origin,
         Err(failure) => return Ok(not_sent(failure)),
     };
-    Ok(change(Operation::Delete, deadline, origin.delete(&key, found, OriginTime(request.not_after_ms))).await)
+    Ok(change(Operation::Delete, deadline, origin.delete(&key, &request.etag, OriginTime(request.not_after_ms))).await)
 }
 
 async fn origin_of(

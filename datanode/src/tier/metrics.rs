@@ -26,7 +26,7 @@ pub(crate) fn describe() {
 #[expect(clippy::cast_precision_loss, reason = "gauges are floating point; bytes stay far below 2^53")]
 pub(crate) fn record(status: &v1::DiskStatus) {
     gauge!(BYTES, "kind" => "capacity").set(status.size_bytes as f64);
-    // Meta nodes of release 0.2.0 report no usage. The ring's span is an upper bound.
+    // Until a meta node has reported the usage, the ring's span is an upper bound.
     let used = status.usage.map_or_else(|| status.head.saturating_sub(status.tail), |usage| usage.bytes);
     gauge!(BYTES, "kind" => "used").set(used as f64);
     gauge!(WORKING).set(f64::from(status.state() == State::Working));

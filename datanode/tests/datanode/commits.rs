@@ -258,37 +258,29 @@ async fn empty_and_oversized_batches_are_refused() {
     assert!(matches!(no_holders, Err(Refusal::Malformed(it)) if it.field == "written"));
 }
 
-/// Runs against a shard with and without support for batched publishes.
 #[tokio::test]
 async fn concurrent_commits_get_their_own_outcomes() {
     let meta = FakeMeta::start().await;
     let a = node(&meta, 10).await;
-    for batching_unsupported in [false, true] {
-        meta.state.lock().batching_unsupported = batching_unsupported;
-        meta.state.lock().calls.clear();
-        let mut sent = Vec::new();
-        let first = if batching_unsupported { 40 } else { 0 };
-        for number in first..first + 15_u32 {
-            let grant = grant(&meta, &[a.id], u64::from(number) + 1, 7, 2 * (number - first), 2);
-            let there = frame(&grant, 0, &format!("there {number}"));
-            write(&meta, &[&a], &grant, &[&there]).await;
-            // Every third grant is unknown to the shard, and every fifth commit names an unwritten frame.
-            let frame = if number % 5 == 4 { frame(&grant, 1, "nowhere") } else { there };
-            if number % 3 == 2 {
-                meta.state.lock().grants.remove(&grant.id);
-            }
-            sent.push((number, grant, frame));
+    let mut sent = Vec::new();
+    for number in 0..15_u32 {
+        let grant = grant(&meta, &[a.id], u64::from(number) + 1, 7, 2 * number, 2);
+        let there = frame(&grant, 0, &format!("there {number}"));
+        write(&meta, &[&a], &grant, &[&there]).await;
+        // Every third grant is unknown to the shard, and every fifth commit names an unwritten frame.
+        let frame = if number % 5 == 4 { frame(&grant, 1, "nowhere") } else { there };
+        if number % 3 == 2 {
+            meta.state.lock().grants.remove(&grant.id);
         }
-        let commits = sent.iter().map(async |(number, grant, frame)| (*number, commit(&a, grant, &[frame]).await));
-        for (number, outcome) in join_all(commits).await {
-            match (number % 5, number % 3) {
-                (4, _) => assert_eq!(outcome.unwrap(), [Code::Malformed], "{number}"),
-                (_, 2) => assert!(matches!(outcome, Err(Refusal::UnknownGrant(_))), "{number}: {outcome:?}"),
-                _ => assert_eq!(outcome.unwrap(), [Code::Committed], "{number}"),
-            }
+        sent.push((number, grant, frame));
+    }
+    let commits = sent.iter().map(async |(number, grant, frame)| (*number, commit(&a, grant, &[frame]).await));
+    for (number, outcome) in join_all(commits).await {
+        match (number % 5, number % 3) {
+            (4, _) => assert_eq!(outcome.unwrap(), [Code::Malformed], "{number}"),
+            (_, 2) => assert!(matches!(outcome, Err(Refusal::UnknownGrant(_))), "{number}: {outcome:?}"),
+            _ => assert_eq!(outcome.unwrap(), [Code::Committed], "{number}"),
         }
-        let calls = meta.state.lock().calls.clone();
-        assert!(calls.iter().all(|calls| *calls == 1) || !batching_unsupported, "{calls:?}");
     }
 }
 

@@ -56,7 +56,6 @@ async fn an_upload_streams_own_and_foreign_pages_and_is_committed_once_and_delet
         namespace: NAMESPACE.0,
         key: object.target.key,
         etag: found.etag,
-        version_id: look.version_id,
         not_after_ms: look.origin_ms + 600_000,
     };
     for outcome in [Change::Done, Change::ConditionFailed] {

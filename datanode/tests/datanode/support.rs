@@ -130,10 +130,6 @@ pub(crate) struct FakeMetaState {
     pub(crate) publish_mode: PublishMode,
     /// The number of calls that have arrived in [`PublishMode::Hang`].
     pub(crate) hung_publishes: u64,
-    /// Simulates an older build without batched publishes.
-    pub(crate) batching_unsupported: bool,
-    /// The number of publishes in each call.
-    pub(crate) calls: Vec<usize>,
     pub(crate) grants: BTreeMap<GrantId, Grant>,
     pub(crate) published: Vec<v1::PublishRequest>,
     pub(crate) outcomes: BTreeMap<(GrantId, u32), v1::CommitOutcome>,
@@ -261,11 +257,9 @@ impl FakeMetaState {
 
     /// Applies each publish of a batch independently.
     fn apply_publishes(&mut self, request: v1::PublishRequest) -> Result<v1::PublishReply, Refusal> {
-        if request.together.is_empty() || self.batching_unsupported {
-            self.calls.push(1);
+        if request.together.is_empty() {
             return self.apply_publish(request);
         }
-        self.calls.push(request.together.len());
         let together = request.together.into_iter().map(|publish| v1::PublishAnswer {
             answer: Some(match self.apply_publish(publish) {
                 Ok(reply) => v1::publish_answer::Answer::Reply(reply),

@@ -24,7 +24,7 @@ use std::{
 
 /// The variable that sets the size of rxm's message buffers. rxm rejects a peer that has another size.
 const BUFFER_SIZE: &str = "FI_OFI_RXM_BUFFER_SIZE";
-/// rxm's default, with which older clients connect.
+/// rxm's default.
 const BUFFER_BYTES_DEFAULT: u64 = 16 << 10;
 /// rxm allocates and pins this many buffers at a time, whatever the length of its queues.
 const BUFFERS_PER_POOL: u64 = 1024;

@@ -78,9 +78,7 @@ fn classify(error: &ObjectError) -> (u16, &'static str) {
         ObjectError::Indeterminate { .. }
         | ObjectError::Call(CallError::Indeterminate { .. })
         | ObjectError::Namespace(NamespaceError::Pending { .. }) => (500, "Indeterminate"),
-        ObjectError::ClusterTooOld | ObjectError::Namespace(NamespaceError::UpgradeUnfinished) => {
-            (501, "NotImplemented")
-        }
+        ObjectError::Namespace(NamespaceError::UpgradeUnfinished) => (501, "NotImplemented"),
         ObjectError::DeletePending { .. } => (503, "DeletePending"),
         ObjectError::Put(PutError::NoSpace { retry_after: Some(_), .. }) => (503, "SlowDown"),
         // The client has now forgotten the namespace, so a repeat finds a new one of that name, or none.

@@ -5,6 +5,7 @@
 use super::{
     digests::Algorithm,
     errors::{invalid, unsupported},
+    options::TTL_OF_0_4,
     query::Query,
 };
 use crate::keys::Role::{self, Admin, Reader, Writer};
@@ -54,7 +55,7 @@ const VERSION_LIST: Names = "versions prefix delimiter encoding-type key-marker 
 const UPLOAD_LIST: Names = "uploads prefix delimiter encoding-type key-marker upload-id-marker max-uploads";
 const LIST_V2: Names = "list-type prefix delimiter encoding-type continuation-token start-after max-keys fetch-owner";
 const READ_IF: Names = "if-match if-none-match if-modified-since if-unmodified-since if-range";
-const NEW: Names = "x-amz-meta- x-quarry-copies x-quarry-upload x-quarry-ttl-ms x-quarry-hold-ms x-quarry-after";
+const NEW: Names = "x-amz-meta- x-quarry-copies x-quarry-upload x-quarry-ttl-ms x-quarry-after";
 const PUBLISH: Names = "if-match if-none-match x-quarry-wait-ms";
 const BODY: Names = "x-amz-trailer x-amz-decoded-content-length";
 const HOST: Names = "x-quarry-host-offset x-quarry-host-length";
@@ -87,11 +88,11 @@ static OPERATIONS: [Operation; 30] = [
     of("HeadObject", Reader, READ, &[READ_IF]),
     of("GetObjectAttributes", Reader, "attributes versionId", &[ATTRIBUTES]),
     of("GetObjectTagging", Reader, "tagging versionId", &[]),
-    of("PutObject", Writer, "", &[NEW, PUBLISH, BODY, HOST, "x-quarry-after-length"]),
-    of("CopyObject", Writer, "", &[NEW, PUBLISH, SOURCE, DIRECTIVES]),
+    of("PutObject", Writer, "", &[NEW, TTL_OF_0_4, PUBLISH, BODY, HOST, "x-quarry-after-length"]),
+    of("CopyObject", Writer, "", &[NEW, TTL_OF_0_4, PUBLISH, SOURCE, DIRECTIVES]),
     of("DeleteObject", Writer, "versionId", &["if-match x-amz-if-match-size x-amz-if-match-last-modified-time"]),
     of("DeleteObjects", Writer, "delete", &[]),
-    of("CreateMultipartUpload", Writer, "uploads", &[NEW]),
+    of("CreateMultipartUpload", Writer, "uploads", &[NEW, TTL_OF_0_4]),
     of("UploadPart", Writer, "uploadId partNumber", &[BODY]),
     of("UploadPartCopy", Writer, "uploadId partNumber", &[SOURCE, "x-amz-copy-source-range"]),
     of("CompleteMultipartUpload", Writer, "uploadId", &[PUBLISH, "x-amz-mp-object-size"]),
@@ -172,7 +173,7 @@ mod tests {
             check("PutObject", "", &[("x-amz-acl", "public-read")]),
             check("PutObject", "", &[("x-amz-server-side-encryption", "AES256")]),
             check("PutObject", "", &[("x-amz-checksum-xxhash64", "a")]),
-            check("UploadPart", "", &[("x-quarry-hold-ms", "1")]),
+            check("UploadPart", "", &[("x-quarry-ttl-ms", "1")]),
         ] {
             assert_eq!(refused, "NotImplemented");
         }

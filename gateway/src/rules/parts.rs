@@ -6,7 +6,7 @@
 //! ```text
 //! etag = hex of (CRC-32C ‖ [0x80 ‖ attempt] ‖ [algorithm ‖ checksum]) ‖ "-1"
 //! ```
-//! A cluster names no attempts until its upgrade is finished, so older gateways understand the ETags until then.
+//! A part that was recorded before state version 10 has no attempt.
 
 use super::{
     checksums::composite,
@@ -25,7 +25,7 @@ use s3s::{
 
 /// Precedes the attempt. No algorithm has this number.
 const ATTEMPT: u8 = 0x80;
-/// Ends the ETag of a copied part. It is an algorithm without a checksum, which older gateways accept too.
+/// Ends the ETag of a copied part. It is an algorithm without a checksum.
 const COPIED: u8 = Algorithm::Crc32c as u8;
 
 /// The checksums that a client has sent with a part, as the cluster keeps them.

@@ -15,8 +15,7 @@ pub(super) async fn put(objects: &Objects, key: &str, headers: &HeaderMap) -> Re
     let options = Attributes::of_request(headers)?.apply(ObjectOptions::new());
     let objects = objects.with_options(with_condition(objects, key, &expected, options, None).await?);
     match objects.put_with(key, Bytes::new(), Digests::new().with(DigestKind::Md5, &MD5_OF_NO_BYTES)).await {
-        // During an upgrade the cluster cannot store it yet, and the tools that write into it must go on working.
-        Ok(_) | Err(ObjectError::ClusterTooOld) => {}
+        Ok(_) => {}
         Err(ObjectError::Exists { .. }) if expected == Expected::Anything => {}
         Err(error) => return Err(expected.explain(error)),
     }

@@ -4,7 +4,7 @@
 //! CopyObject gives its copy the longest TTL. A multipart upload has its TTL before a part shows that it is a copy, so
 //! its completion waits for the upload instead.
 
-use crate::rules::{errors::failed, headers::text};
+use crate::rules::{errors::failed, headers::text, options::ttl_ms};
 use http::HeaderMap;
 use quarry_client::{HOLD_MAX, ObjectError, ObjectOptions, ObjectStat, Objects, UploadMode, UploadState};
 use s3s::{S3Result, dto::CompleteMultipartUploadOutput};
@@ -25,7 +25,7 @@ pub(super) fn is_at_risk(objects: &Objects, headers: &HeaderMap) -> S3Result<boo
         Some(mode) => mode == "auto",
         None => objects.policy().upload == UploadMode::Auto,
     };
-    let has_own_ttl = headers.contains_key("x-quarry-ttl-ms") || headers.contains_key("x-quarry-hold-ms");
+    let has_own_ttl = ttl_ms(headers)?.is_some();
     Ok(has_ttl(objects) && is_due && !has_own_ttl)
 }
 

@@ -122,16 +122,12 @@ impl ReplenishPlanner {
     }
 
     fn limits(&self, pacer: &Pacer) -> Limits {
-        let nodes: Vec<NodeId> =
-            self.context.groups.directory.read(|directory| directory.nodes().map(|it| it.id).collect());
         let lendable = self.context.groups.lendable();
         let borrowable = lendable.iter().filter(|(node, bytes)| self.can_spare_extent(**node, **bytes));
         let mut limits = Limits::default();
         limits.watermarks = self.context.config.eviction;
         limits.job_bytes = pacer.job_bytes();
         limits.avoid = self.context.unusable_nodes();
-        // A node that reports no journal runs an older build, which cannot copy between nodes either.
-        limits.capable = nodes.into_iter().filter(|node| self.context.liveness.journal(*node).is_some()).collect();
         limits.draining_extents = self.context.shard().reclaim.draining();
         limits.borrowable = borrowable.map(|(node, _)| *node).collect();
         limits.lendable = (*lendable).clone();

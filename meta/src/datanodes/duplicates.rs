@@ -19,7 +19,6 @@ use quarry_trust::{Dialer, Expect, Trust};
 use quarry_wire::ids::NodeId;
 use std::{
     collections::{BTreeMap, BTreeSet},
-    num::NonZeroU64,
     sync::Arc,
     time::Duration,
 };
@@ -44,7 +43,7 @@ const REFUSAL_SHOWN: Duration = Duration::from_secs(8);
 #[derive(Default)]
 pub(crate) struct Duplicates(Mutex<BTreeMap<Process, Instant>>);
 
-type Process = (NodeId, Option<NonZeroU64>, String);
+type Process = (NodeId, u64, String);
 
 impl Duplicates {
     /// The addresses of the processes that want the number of `node`.
@@ -69,8 +68,8 @@ impl Duplicates {
 pub(crate) struct Applicant<'a> {
     pub(crate) node: NodeId,
     pub(crate) address: &'a str,
-    /// Random per process. Older builds send none.
-    pub(crate) instance: Option<NonZeroU64>,
+    /// Random per process.
+    pub(crate) instance: u64,
 }
 
 impl Applicant<'_> {
@@ -137,9 +136,9 @@ impl Incumbent {
         (!instances.is_empty()).then_some(Self { address, instances })
     }
 
-    /// Whether `applicant` is this process. Older builds send no instance id, so the address alone identifies them.
+    /// Whether `applicant` is this process.
     fn is(&self, applicant: &Applicant<'_>) -> bool {
-        self.address == applicant.address && applicant.instance.is_none_or(|id| self.instances.contains(&id.get()))
+        self.address == applicant.address && self.instances.contains(&applicant.instance)
     }
 }
 
@@ -211,9 +210,9 @@ async fn probe(address: &str, applicant: &Applicant<'_>, trust: &Trust) -> Probe
     };
     match reply {
         Ok(status) if status.node != applicant.node.0 => Probe::Closed,
-        Ok(status) if applicant.instance.is_some_and(|id| id.get() == status.instance) => Probe::Applicant,
+        Ok(status) if status.instance == applicant.instance => Probe::Applicant,
         Ok(_) => Probe::Running,
-        // A refusal is a reply too: older builds allow this call only to administrators.
+        // A refusal, as from an overloaded process, is a reply too.
         Err(status) if Refusal::from_status(&status).is_some() => Probe::Running,
         Err(_) => Probe::Closed,
     }
@@ -226,15 +225,14 @@ mod tests {
     #[test]
     fn address_and_instance_identify_the_incumbent() {
         let incumbent = Incumbent { address: "a:1".to_owned(), instances: [7].into() };
-        let is = |address, id| incumbent.is(&Applicant { node: NodeId(101), address, instance: NonZeroU64::new(id) });
+        let is = |address, id| incumbent.is(&Applicant { node: NodeId(101), address, instance: id });
         assert!(is("a:1", 7) && !is("a:1", 8) && !is("b:1", 7));
-        assert!(is("a:1", 0) && !is("b:1", 0), "an older build has no instance id");
     }
 
     #[test]
     fn a_duplicate_is_shown_until_it_stops_or_is_admitted() {
         let (duplicates, node, now) = (Duplicates::default(), NodeId(101), Instant::now());
-        let process = |id| Applicant { node, address: "a:1", instance: NonZeroU64::new(id) };
+        let process = |id| Applicant { node, address: "a:1", instance: id };
         duplicates.refused(&process(8), now);
         duplicates.admitted(&process(7));
         assert_eq!(duplicates.of(node, now), ["a:1"], "the incumbent has the same address");

@@ -30,8 +30,6 @@ use tokio::time::Instant;
 pub(crate) enum JournalReport {
     /// This process has no report yet.
     Pending,
-    /// The node's build has no journal.
-    Absent,
     Status(v1::JournalStatus),
 }
 
@@ -40,7 +38,7 @@ impl JournalReport {
     pub(crate) fn writable(&self) -> Option<&v1::JournalStatus> {
         match self {
             Self::Status(status) if matches!(status.state(), State::Writable | State::Slow) => Some(status),
-            Self::Status(_) | Self::Pending | Self::Absent => None,
+            Self::Status(_) | Self::Pending => None,
         }
     }
 }
@@ -157,9 +155,9 @@ impl NodeLiveness {
         std::mem::replace(&mut *self.findings.lock(), findings)
     }
 
-    /// Records the journal status of a registered node. Older builds send none.
+    /// Records the journal status of a registered node.
     pub(crate) fn record_journal(&self, node: NodeId, status: Option<v1::JournalStatus>) {
-        self.journals.lock().insert(node, status.map_or(JournalReport::Absent, JournalReport::Status));
+        self.journals.lock().insert(node, status.map_or(JournalReport::Pending, JournalReport::Status));
     }
 
     pub(crate) fn journal_report(&self, node: NodeId) -> JournalReport {
@@ -170,7 +168,7 @@ impl NodeLiveness {
     pub(crate) fn journal(&self, node: NodeId) -> Option<v1::JournalStatus> {
         match self.journal_report(node) {
             JournalReport::Status(status) => Some(status),
-            JournalReport::Pending | JournalReport::Absent => None,
+            JournalReport::Pending => None,
         }
     }
 

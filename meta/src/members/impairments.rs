@@ -182,8 +182,8 @@ impl Examiner {
             let peer = NodeId(peer.0);
             let asked = Instant::now();
             let wall_ms = peers.silences(peer, member.addr).await?.wall_ms;
-            // An older build reports no clock. A late reading is useless, because this process may have been paused.
-            if wall_ms == 0 || asked.elapsed() >= REPLY_TIMEOUT {
+            // A late reading is useless, because this process may have been paused.
+            if asked.elapsed() >= REPLY_TIMEOUT {
                 return None;
             }
             Some(wall.record_peer(peer, wall_ms))

@@ -198,7 +198,7 @@ fn check_builds(version: StateVersion, members: &[Member]) -> Result<(), Refusal
     }
     let why = format!("{} need state version {number} on every meta node: {}", version.adds(), advice.join("; "));
     Err(match members.iter().find(|member| member.reads.is_some_and(|reads| reads < number)) {
-        // No `Reason` that released builds know fits. `Behind` would make the admin tool wait for the node to catch up.
+        // No `Reason` fits. `Behind` would make the admin tool wait for the node to catch up.
         Some(older) => Refusal::node_refused(Reason::Unspecified, older.node.0, why),
         None => refusals::not_ready(why, SILENT_RETRY),
     })

@@ -55,7 +55,7 @@ impl From<OriginError> for Stop {
 /// The step before the next HEAD.
 enum Phase {
     Started,
-    /// The single request of a small object was refused or not sent. Another holder or an older node may stage it.
+    /// The single request of a small object was refused or not sent. Another holder may send or stage it.
     NeedsParts,
     /// The reply to the single request has ended the attempt, so no HEAD follows.
     Uploaded,
@@ -133,7 +133,7 @@ impl<I: AttemptIo> Attempt<'_, I> {
                     self.stage(&head, EarlierParts::Discard).await?
                 }
                 (NextStep::Upload, Phase::Tried(failure)) | (_, Phase::Deleted(failure)) => return Err(failure.into()),
-                (NextStep::Delete(request), _) => self.delete(head, request).await?,
+                (NextStep::Delete, _) => self.delete(head).await?,
             };
         }
         Ok(())
@@ -155,7 +155,6 @@ impl<I: AttemptIo> Attempt<'_, I> {
         let (node, reply) = self.io.head().await?;
         let object = reply.object.map(|object| SeenObject {
             etag: object.etag,
-            version_id: reply.version_id,
             length: object.length,
             uploaded_as: object.version.and_then(|version| Some((version.try_into().ok()?, object.checksum))),
         });
@@ -224,13 +223,14 @@ impl<I: AttemptIo> Attempt<'_, I> {
         Ok(Phase::Tried(failure.unwrap_or_else(|| without_effect("the origin does not have the committed object"))))
     }
 
-    async fn delete(&self, head: Head, request: OriginRequest) -> Result<Phase, Stop> {
-        let SeenObject { etag, version_id, .. } = head.seen.object.ok_or(Stop::Outdated)?;
+    async fn delete(&self, head: Head) -> Result<Phase, Stop> {
+        let SeenObject { etag, .. } = head.seen.object.ok_or(Stop::Outdated)?;
         let not_after_ms = self.rules.not_after_ms(head.seen.origin_ms);
         let namespace = self.id.namespace.0;
         let key = self.id.key.to_string().into();
-        let message = v1::DeleteOriginRequest { namespace, key, etag, version_id, not_after_ms };
-        let failure = self.under_lease(request, not_after_ms, || self.io.delete(head.node, message)).await?;
+        let message = v1::DeleteOriginRequest { namespace, key, etag, not_after_ms };
+        let failure =
+            self.under_lease(OriginRequest::Delete, not_after_ms, || self.io.delete(head.node, message)).await?;
         Ok(Phase::Deleted(failure.unwrap_or_else(|| without_effect("the origin still has the deleted object"))))
     }
 

@@ -6,7 +6,7 @@
 
 use super::{
     error::{Cause, OriginError},
-    origins::{CALL_TIMEOUT, Origins, has_uploads, is_unimplemented},
+    origins::{CALL_TIMEOUT, Origins, has_uploads},
 };
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use quarry_proto::{
@@ -47,7 +47,7 @@ struct Check {
     phase: Phase,
     /// The last verdict: whether the store refuses to create an object twice.
     passed: Option<bool>,
-    /// When the last check ended, and its error. If all data nodes are too old, it yields no error and no verdict.
+    /// When the last check ended, and its error.
     ended: Option<(Instant, Option<OriginError>)>,
 }
 
@@ -82,10 +82,9 @@ impl CreateOnce {
     fn request(&self, url: &OriginUrl, after_verdict: Duration, after_error: Duration) {
         self.checks.send_modify(|checks| {
             let check = checks.entry(url.to_string()).or_default();
-            let is_recent = check.ended.as_ref().is_some_and(|(at, error)| match (error, check.passed) {
-                (Some(error), _) => error.cause != Cause::Unreachable && at.elapsed() < after_error,
-                (None, Some(_)) => at.elapsed() < after_verdict,
-                (None, None) => false,
+            let is_recent = check.ended.as_ref().is_some_and(|(at, error)| match error {
+                Some(error) => error.cause != Cause::Unreachable && at.elapsed() < after_error,
+                None => at.elapsed() < after_verdict,
             });
             if check.phase == Phase::Idle && !is_recent {
                 check.phase = Phase::Requested;
@@ -194,20 +193,19 @@ impl Origins {
         self.create_once.checks.send_modify(|checks| {
             let check = checks.entry(url).or_default();
             check.phase = Phase::Idle;
-            check.passed = result.as_ref().ok().copied().flatten().or(check.passed);
+            check.passed = result.as_ref().ok().copied().or(check.passed);
             check.ended = Some((Instant::now(), result.err()));
         });
     }
 
-    /// Has one node after another check the store. Returns `None` if all run a release without this check.
-    async fn probe(&self, url: &str) -> Result<Option<bool>, OriginError> {
+    /// Has one node after another check the store.
+    async fn probe(&self, url: &str) -> Result<bool, OriginError> {
         let mut failure = None;
-        let mut has_old_node = false;
         for node in self.live_nodes() {
             let message = v1::CheckCreateOnceRequest { origin: url.to_owned() };
             let call = self.holders.call(node, rpc::check_create_once(&message), Instant::now() + CALL_TIMEOUT);
             match call.await {
-                Ok(v1::CheckCreateOnceReply { failure: None, passed }) => return Ok(Some(passed)),
+                Ok(v1::CheckCreateOnceReply { failure: None, passed }) => return Ok(passed),
                 Ok(v1::CheckCreateOnceReply { failure: Some(next), .. }) => {
                     // A refusal may come from one node's own credentials, so it needs a second opinion.
                     let is_second = matches!(failure, Some(OriginError { cause: Cause::Origin(_), .. }));
@@ -216,14 +214,10 @@ impl Origins {
                     }
                     failure = Some(next.into());
                 }
-                Err(error) if is_unimplemented(&error) => has_old_node = true,
                 Err(error) => failure = failure.or_else(|| Some(OriginError::unreachable(node, &error))),
             }
         }
-        match failure {
-            Some(failure) => Err(failure),
-            None if has_old_node => Ok(None),
-            None => Err(OriginError::new(Cause::Unreachable, "no data node is available to contact the origin")),
-        }
+        let no_node = || OriginError::new(Cause::Unreachable, "no data node is available to contact the origin");
+        Err(failure.unwrap_or_else(no_node))
     }
 }

@@ -1,7 +1,7 @@
 //! Has every data node inspect every folder origin once a second, and tells it the identity to expect.
 //!
-//! Every meta node does so, because any may lead a shard. `identity` decides. From state version 9 on, the directory's
-//! leader records each identity; before, a meta node that restarts establishes it again.
+//! Every meta node does so, because any may lead a shard. `identity` decides. The directory's leader records each
+//! identity.
 //!
 //! A folder origin is a shared file system that all data nodes mount. Its *identity* is an ID stored in it, by which a
 //! node tells it from an empty mount point or another folder.
@@ -9,7 +9,7 @@
 use super::{
     error::OriginError,
     identity::{Folder, Report, not_inspected},
-    origins::{Origins, has_uploads, is_unimplemented},
+    origins::{Origins, has_uploads},
 };
 use crate::replica::hosted::PROPOSAL_TIMEOUT;
 use futures::future::join_all;
@@ -177,7 +177,7 @@ impl Origins {
             match self.inspect(node, vec![folder.expected(name)], true).await.and_then(|mut reports| reports.pop()) {
                 Some(Report::Failed(error)) => result = Err(error),
                 // A node that did not reply may have written one.
-                Some(Report::Found { .. } | Report::Unchecked) | None => return Ok(true),
+                Some(Report::Found { .. }) | None => return Ok(true),
             }
         }
         result
@@ -190,7 +190,6 @@ impl Origins {
         let call = self.holders.call(node, rpc::inspect_folders(&message), Instant::now() + INSPECT_TIMEOUT);
         match call.await {
             Ok(reply) if reply.reports.len() == count => Some(reply.reports.into_iter().map(Into::into).collect()),
-            Err(error) if is_unimplemented(&error) => Some(vec![Report::Unchecked; count]),
             _ => None,
         }
     }

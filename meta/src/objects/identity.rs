@@ -14,8 +14,6 @@ use std::collections::{BTreeMap, BTreeSet};
 /// What one data node has reported about a folder.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Report {
-    /// The node's release checks no identity.
-    Unchecked,
     /// The node cannot use the folder.
     Failed(OriginError),
     /// `identity` is empty if the folder has none.
@@ -72,7 +70,6 @@ impl Folder {
         }
         let why = match (self.found().next(), self.failures().next()) {
             (Some(_), _) => self.doubt().ok_or_else(not_inspected)?,
-            (None, _) if self.reports.values().any(|report| *report == Report::Unchecked) => return Ok(()),
             (None, Some((_, failure))) => return Err(failure.clone()),
             (None, None) => return Err(not_inspected()),
         };
@@ -86,13 +83,14 @@ impl Folder {
 
     /// Keeps those of `nodes` that may answer for the folder, the verified ones first.
     ///
-    /// A node of an older release takes an empty mount point for the folder. It is used only while no node checks.
+    /// A node without a report may not have learnt the identity, and would take an empty mount point for the folder. It
+    /// is used only while no node has one.
     pub(super) fn select(&self, nodes: &mut Vec<NodeId>) {
         let checks = |node: &NodeId| match self.reports.get(node) {
             Some(Report::Found { .. }) => true,
             // After any other failure, the node may have no `origin.folder` at all.
             Some(Report::Failed(failure)) => failure.cause == Cause::Origin(Kind::Unavailable),
-            Some(Report::Unchecked) | None => false,
+            None => false,
         };
         if nodes.iter().any(checks) {
             nodes.retain(checks);
@@ -132,14 +130,14 @@ impl Folder {
     fn found(&self) -> impl Iterator<Item = (NodeId, &str, bool)> {
         self.reports.iter().filter_map(|(node, report)| match report {
             Report::Found { identity, has_uploads } => Some((*node, identity.as_str(), *has_uploads)),
-            Report::Unchecked | Report::Failed(_) => None,
+            Report::Failed(_) => None,
         })
     }
 
     fn failures(&self) -> impl Iterator<Item = (NodeId, &OriginError)> {
         self.reports.iter().filter_map(|(node, report)| match report {
             Report::Failed(failure) => Some((*node, failure)),
-            Report::Unchecked | Report::Found { .. } => None,
+            Report::Found { .. } => None,
         })
     }
 }
@@ -156,14 +154,14 @@ fn names(nodes: impl Iterator<Item = NodeId>) -> String {
 mod tests {
     use super::*;
 
-    /// Each report is an identity, with a `+` if the node finds uploads; `old`; or `failed`.
+    /// Each report is an identity, with a `+` if the node finds uploads; `silent`, for none; or `failed`.
     fn folder(has_uploads: bool, reports: &[&str]) -> Folder {
         let report = |text: &&str| match *text {
-            "old" => Report::Unchecked,
-            "failed" => Report::Failed(OriginError::new(Cause::Origin(Kind::Unavailable), "not mounted")),
-            _ => Report::Found { identity: text.replace('+', ""), has_uploads: text.contains('+') },
+            "silent" => None,
+            "failed" => Some(Report::Failed(OriginError::new(Cause::Origin(Kind::Unavailable), "not mounted"))),
+            _ => Some(Report::Found { identity: text.replace('+', ""), has_uploads: text.contains('+') }),
         };
-        let reports = (1..).map(NodeId).zip(reports.iter().map(report)).collect();
+        let reports = (1..).zip(reports).filter_map(|(node, text)| Some((NodeId(node), report(text)?))).collect();
         let mut folder = Folder { identity: None, has_uploads, reports };
         folder.adopt();
         folder
@@ -171,8 +169,8 @@ mod tests {
 
     #[test]
     fn a_new_folder_gets_an_identity_only_if_all_nodes_see_it() {
-        assert_eq!(folder(false, &["", "old", ""]).creators(), [NodeId(1), NodeId(3)]);
-        assert_eq!(folder(false, &["a", "old", "a"]).identity.as_deref(), Some("a"));
+        assert_eq!(folder(false, &["", "silent", ""]).creators(), [NodeId(1), NodeId(3)]);
+        assert_eq!(folder(false, &["a", "silent", "a"]).identity.as_deref(), Some("a"));
         for reports in [["a", ""], ["a", "b"], ["a+", ""]] {
             let split = folder(false, &reports);
             assert!(split.identity.is_none() && split.creators().is_empty() && split.admit("f").is_err());
@@ -183,7 +181,7 @@ mod tests {
     #[test]
     fn a_used_folder_gets_its_identity_from_the_nodes_that_find_uploads() {
         assert_eq!(folder(true, &["", "b", "a+"]).identity.as_deref(), Some("a"));
-        for reports in [["", ""], ["a+", "b+"], ["old", ""]] {
+        for reports in [["", ""], ["a+", "b+"], ["silent", ""]] {
             let lost = folder(true, &reports);
             assert!(lost.identity.is_none() && lost.creators().is_empty() && !lost.allows_eviction());
             assert!(lost.admit("f").is_err() && !lost.expected("f").doubt.is_empty());
@@ -191,22 +189,21 @@ mod tests {
     }
 
     #[test]
-    fn a_node_of_an_older_release_is_used_only_while_no_node_checks_the_folder() {
+    fn a_node_without_a_report_is_used_only_while_no_node_checks_the_folder() {
         let selected = |reports: &[&str]| {
             let mut nodes = (1..=3).map(NodeId).collect();
             folder(true, reports).select(&mut nodes);
             nodes.into_iter().map(|node| node.0).collect::<Vec<_>>()
         };
-        assert_eq!(selected(&["old", "failed", "a+"]), [3, 2]);
+        assert_eq!(selected(&["silent", "failed", "a+"]), [3, 2]);
         assert_eq!(selected(&["", "a+"]), [2, 1]);
-        assert_eq!(selected(&["old", "failed"]), [2]);
-        assert_eq!(selected(&["old", "old"]), [1, 2, 3]);
+        assert_eq!(selected(&["silent", "failed"]), [2]);
+        assert_eq!(selected(&["silent", "silent"]), [1, 2, 3]);
     }
 
     #[test]
-    fn evictions_wait_for_a_report_and_stop_for_one_failure_but_not_for_an_older_release() {
+    fn evictions_wait_for_a_report_and_stop_for_one_failure() {
         let allows = |reports: &[&str]| folder(true, reports).allows_eviction();
-        assert!(!allows(&[]) && !allows(&["a+", "failed"]) && allows(&["a+", "old"]) && allows(&["old"]));
-        assert_eq!(folder(true, &["old"]).admit("f"), Ok(()));
+        assert!(!allows(&[]) && !allows(&["a+", "failed"]) && allows(&["a+", "silent"]));
     }
 }

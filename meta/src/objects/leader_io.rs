@@ -3,7 +3,7 @@
 use super::{
     error::OriginError,
     io::{ChangeResult, OriginIo, ShardIo, SingleUploadIo, StagedUploadIo},
-    origins::{Access, CALL_TIMEOUT, Origins, is_unimplemented},
+    origins::{Access, CALL_TIMEOUT, Origins},
     staging::{Receipts, Staging},
 };
 use crate::{
@@ -173,7 +173,7 @@ impl ChangeResult {
             CallError::Refused(refusal) => {
                 matches!(refusal, Refusal::NotReady(_) | Refusal::TooManyRequests(_) | Refusal::Forbidden(_))
             }
-            CallError::Failed(_) | CallError::TimedOut => is_unimplemented(error),
+            CallError::Failed(_) | CallError::TimedOut => false,
         };
         Self { is_answered, failure: Some(OriginError::unreachable(node, error)), etag: None }
     }

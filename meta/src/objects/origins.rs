@@ -9,10 +9,7 @@ use super::{
 };
 use crate::{
     config::{MetaConfig, ObjectsConfig},
-    datanodes::{
-        holders::{CallError, Holders},
-        liveness::NodeLiveness,
-    },
+    datanodes::{holders::Holders, liveness::NodeLiveness},
     groups::Groups,
     space::journals::unuploaded_share,
 };
@@ -39,7 +36,6 @@ use tokio::{
     sync::Semaphore,
     time::{Instant, timeout},
 };
-use tonic::Code;
 
 /// Timeout of one call to a data node. If staging a part takes longer, the node asks the leader to repeat the call.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -193,7 +189,7 @@ impl Origins {
         url.is_some_and(|url| self.create_once.is_proven(&url))
     }
 
-    /// Whether the object was uploaded to a folder that `node`, as one of an older release, may not have mounted.
+    /// Whether the object was uploaded to a folder that `node` has not verified, and so may not have mounted.
     fn is_in_unchecked_folder(&self, id: &ObjectId, node: NodeId) -> bool {
         let state = |shard: &Shard| shard.object_version(id).and_then(|record| record.state());
         self.folder_of(id.namespace).is_some_and(|url| !self.folders.is_checked_by(url.container(), node))
@@ -303,11 +299,6 @@ impl Origins {
         all.insert((namespace, node), Arc::downgrade(&slots));
         Some((node, slots))
     }
-}
-
-/// Whether the node's release lacks the method.
-pub(super) fn is_unimplemented(error: &CallError) -> bool {
-    matches!(error, CallError::Failed(status) if status.code() == Code::Unimplemented)
 }
 
 /// Whether a local replica has an object of `namespace` that the origin holds, or may hold until its delete.

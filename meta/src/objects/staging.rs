@@ -184,9 +184,6 @@ impl Staging<'_> {
                 Err(CallError::Refused(Refusal::TooManyRequests(_))) => RETRY.first,
                 Ok(Some(Outcome::Unavailable(_))) => return Err(waiting("no holder supplied one of its pages")),
                 Ok(None) => return Err(waiting("the reply has no outcome")),
-                Err(CallError::Refused(Refusal::Malformed(_))) if message.pages.iter().any(|it| it.slice.is_some()) => {
-                    return Err(waiting("upgrade this node, which does not know multipart objects"));
-                }
                 Err(error) => return Err(waiting(&error.summary())),
             };
             sleep(retry_after.clamp(RETRY_AFTER_MIN, RETRY_AFTER_MAX)).await;

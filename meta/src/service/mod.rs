@@ -8,6 +8,7 @@
 //! | `namespaces` | changing, clearing and deleting namespaces |
 //! | `objects` | sessions, manifests and tombstones |
 //! | `registry` | regions, heartbeats, damage reports and key rotation |
+//! | `previous_release` | the calls and fields that only release 0.4.0 needs, and the refusal of earlier ones |
 //! | `names` | the names of namespaces, for limited clients |
 //! | `usage` | what each namespace occupies, for status replies and metrics |
 //! | `messages`, `validate` | conversions and checks that the handlers share |
@@ -19,6 +20,7 @@ pub(crate) mod messages;
 mod names;
 mod namespaces;
 mod objects;
+pub(crate) mod previous_release;
 mod registry;
 pub(crate) mod status;
 pub(crate) mod usage;

@@ -3,11 +3,10 @@
 use crate::{
     calls::refusals::{self, not_bootstrapped},
     groups::Groups,
-    replica::hosted::Hosted,
     shard::HostedShard,
 };
 use quarry_meta_state::{
-    Directory, RequestId, Shard,
+    Directory, RequestId,
     directory::{Namespace, nodes::NodeRefusal},
     shard::durable::Terms,
 };
@@ -132,16 +131,6 @@ pub(crate) fn check_readable(directory: &Directory, namespace: NamespaceId, keys
     check_namespace(directory, namespace)?;
     let are_pages = || keys.iter().all(|key| PageKey::parse(key).is_some());
     check_values(directory, namespace).or_else(|refusal| if are_pages() { Ok(()) } else { Err(refusal) })
-}
-
-/// Tells a client to upgrade if `keys` number the pages of a multipart object as if it had no parts. Only an older
-/// client asks for such keys, and it would report the pages as lost.
-pub(crate) fn check_part_tables(replica: &Hosted<Shard>, namespace: NamespaceId, keys: &[Key]) -> Result<(), Refusal> {
-    let object = replica.read(|state| keys.iter().find_map(|key| state.read_without_table(namespace, key)).cloned());
-    object.map_or(Ok(()), |object| {
-        let expected = format_args!("a release that reads the multipart object {} (upgrade it)", object.key);
-        Err(Refusal::malformed("client", expected, "an older one"))
-    })
 }
 
 pub(crate) fn holds_objects(namespace: &Namespace) -> Refusal {

@@ -262,7 +262,7 @@ impl Admitter {
         true
     }
 
-    /// Chooses a refusal that released clients repeat if waiting helps, and word correctly. After `NoSpace` they repeat
+    /// Chooses a refusal that clients repeat if waiting helps, and word correctly. After `NoSpace` they repeat
     /// only a grant, and they report any `TooManyRequests` of a pin as "`resource` are limited to `limit`: release some".
     fn refusal(&self, namespace: NamespaceId, account: &Account, part: Part, growth: Growth) -> Refusal {
         let too_many = |resource, limit| {

@@ -135,6 +135,10 @@ impl Node {
     pub(crate) fn control(&self) -> ControlClient<Link> {
         ControlClient::new(self.link())
     }
+    /// Requests a slab without options.
+    pub(crate) async fn grant(&self, request: v1::GrantRequest) -> Result<Response<v1::GrantReply>, Status> {
+        self.durability().grant_with(v1::GrantWithRequest { grant: Some(request), ..Default::default() }).await
+    }
     pub(crate) fn durability(&self) -> DurabilityClient<Link> {
         DurabilityClient::new(self.link())
     }

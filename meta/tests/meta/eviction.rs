@@ -45,7 +45,7 @@ pub(crate) async fn wait_for_eviction(cluster: &Cluster, writer: &Writer, keys: 
 async fn request_slot(cluster: &Cluster, writer: &Writer, slot_size: u32) -> Result<v1::GrantReply, Refusal> {
     let mut request = writer.grant_request(cluster, 1).await;
     (request.slot_size, request.slots) = (slot_size, 1);
-    cluster.call_leader(async |node: &Node| node.control().grant(request.clone()).await).await
+    cluster.call_leader(async |node: &Node| node.grant(request.clone()).await).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

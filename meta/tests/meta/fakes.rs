@@ -93,11 +93,12 @@ impl DataNode {
             certificate: self.certificate.encode().into(),
             region: Some(self.region().into()),
             length: self.region_bytes,
-            boot: boot.to_le_bytes().to_vec().into(),
+            // One process, whose regions boot again.
+            boot: (boot << 64 | u128::from(self.id.0)).to_le_bytes().to_vec().into(),
             address: self.address.clone(),
             host: format!("host-{}", self.id.0),
             zone: self.zone.clone(),
-            instance: 0,
+            instance: self.id.0,
             blank_journal: false,
             starting: false,
         }
@@ -243,7 +244,7 @@ impl Writer {
     pub(crate) async fn granted(&self, cluster: &Cluster, request: &v1::GrantRequest) -> Result<Grant, Refusal> {
         let deadline = tokio::time::Instant::now() + crate::cluster::TIMEOUT;
         loop {
-            let reply = cluster.call_leader(async |node: &Node| node.control().grant(request.clone()).await).await;
+            let reply = cluster.call_leader(async |node: &Node| node.grant(request.clone()).await).await;
             match reply {
                 // Extents are lent a moment after a region was registered.
                 Err(Refusal::NoSpace(_)) if tokio::time::Instant::now() < deadline => {

@@ -17,7 +17,7 @@ async fn holders(cluster: &Cluster, writer: &Writer, slabs: u32) -> Vec<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nodes_on_distinct_addresses_take_turns_for_new_and_older_writers() {
+async fn nodes_on_distinct_addresses_take_turns_for_dealt_writes_and_single_slabs() {
     let cluster = Cluster::with(1, steady).await;
     let mut nodes = Vec::new();
     for id in 11..14 {
@@ -31,5 +31,5 @@ async fn nodes_on_distinct_addresses_take_turns_for_new_and_older_writers() {
     };
     // The leader may not have seen all nodes and their extents yet.
     until("the slabs of a dealt write take turns", async || take_turns(3).await).await;
-    until("the slabs of an older client take turns", async || take_turns(0).await).await;
+    until("single slabs take turns", async || take_turns(0).await).await;
 }

@@ -18,7 +18,7 @@ const SHARDS: u32 = 8;
 async fn granted(cluster: &Cluster, writer: &Writer, shard: u32) -> Result<Grant, Refusal> {
     let mut request = writer.grant_request(cluster, shard).await;
     (request.slot_size, request.slots) = (EXTENT, 1);
-    let reply = cluster.call_leader(async |node: &Node| node.control().grant(request.clone()).await).await?;
+    let reply = cluster.call_leader(async |node: &Node| node.grant(request.clone()).await).await?;
     Ok(Signed::<Grant>::decode(&reply.grant).unwrap().statement)
 }
 

@@ -156,8 +156,7 @@ impl Workload {
             ..Default::default()
         };
         let reply =
-            retry(async || cluster.call_leader(async |node: &Node| node.control().grant(message.clone()).await).await)
-                .await;
+            retry(async || cluster.call_leader(async |node: &Node| node.grant(message.clone()).await).await).await;
         Signed::<Grant>::decode(&reply.grant).unwrap().statement
     }
 

@@ -27,10 +27,10 @@ use std::{sync::Arc, time::Duration};
 const PAGE_SLOT: u32 = 4 << 20;
 
 /// A cluster with one data node and a namespace of objects with one copy.
-struct Fixture {
-    cluster: Cluster,
-    node: Journaled,
-    writer: Writer,
+pub(crate) struct Fixture {
+    pub(crate) cluster: Cluster,
+    pub(crate) node: Journaled,
+    pub(crate) writer: Writer,
     store: Arc<Mutex<Store>>,
 }
 
@@ -47,7 +47,7 @@ async fn create(cluster: &Cluster, name: &str, quota_bytes: u64) -> Result<v1::C
 }
 
 impl Fixture {
-    async fn start(metas: u64, quota_bytes: u64) -> Self {
+    pub(crate) async fn start(metas: u64, quota_bytes: u64) -> Self {
         Self::on(Cluster::blank_of(metas, 1, |_| {}).await, quota_bytes).await
     }
 
@@ -79,13 +79,14 @@ impl Fixture {
         self.cluster.describe().await.changes.unwrap().at
     }
 
-    async fn open_request(&self, key: &str, upload: UploadMode) -> v1::OpenObjectRequest {
+    pub(crate) async fn open_request(&self, key: &str, upload: UploadMode) -> v1::OpenObjectRequest {
         let clock = HybridClock(HybridClock::at(wall_ms()).0 + unique_number());
         let (namespace, version) = (self.writer.namespace.0, Some(Version { clock, writer: self.writer.id }.into()));
         v1::OpenObjectRequest {
             session: Some(v1::ObjectSession { shard: 1, namespace, key: key.to_owned().into(), version }),
             request: Some(self.cluster.request(1).await),
             upload: upload.into(),
+            condition: Some(v1::open_object_request::Condition::IfAbsent(false)),
             seen: self.seen().await,
             ..Default::default()
         }
@@ -460,17 +461,16 @@ async fn a_folder_key_is_listed_only_on_request() {
     for key in ["a", "b./c", "d/", "e"] {
         fixture.put(key, 0, UploadMode::Never).await;
     }
-    let list = async |limit, all_keys, folders| {
+    let list = async |limit, folders| {
         let namespace = fixture.writer.namespace.0;
-        let request = v1::ListRequest { shard: 1, namespace, limit, all_keys, folders, ..Default::default() };
+        let request = v1::ListRequest { shard: 1, namespace, limit, all_keys: true, folders, ..Default::default() };
         let list = async |node: &Node| node.objects().list_objects(request.clone()).await;
         let reply = fixture.cluster.call_leader(list).await.unwrap();
         assert!(!reply.more);
         reply.entries.into_iter().map(|entry| entry.key).collect::<Vec<_>>()
     };
-    assert_eq!(list(2, false, false).await, ["a", "e"]);
-    assert_eq!(list(3, true, false).await, ["a", "b./c", "e"]);
-    assert_eq!(list(4, true, true).await, ["a", "b./c", "d/", "e"]);
+    assert_eq!(list(3, false).await, ["a", "b./c", "e"]);
+    assert_eq!(list(4, true).await, ["a", "b./c", "d/", "e"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -484,17 +484,17 @@ async fn a_put_outlasts_a_store_that_does_not_answer_its_check_but_is_not_upload
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_of_an_older_release_does_not_answer_for_a_folder_that_a_newer_one_misses() {
+async fn a_node_that_fails_its_inspections_does_not_answer_for_a_folder_that_another_misses() {
     let fixture = Fixture::with_origin("folder://saved", Store { identity: Some("a"), ..Store::default() }).await;
     fixture.put("deleted", 0, UploadMode::Auto).await;
     fixture.wait_uploaded("deleted").await;
     fixture.store.lock().failure = Some(Kind::Unavailable);
     let mount_point = Arc::default();
-    let _older = Journaled::join_with(&fixture.cluster, 102, 1 << 30, origin::service(&mount_point)).await;
+    let _uninspected = Journaled::join_with(&fixture.cluster, 102, 1 << 30, origin::service(&mount_point)).await;
     let status = async |node: &Node| node.objects().objects_status(v1::ObjectsStatusRequest {}).await;
     until("the mismatch", async || fixture.cluster.call_leader(status).await.ok()?.origin_problems.pop()).await;
 
-    // The nodes take turns, so one of two HEADs would reach the older node.
+    // The nodes take turns, so one of two HEADs would reach the uninspected node.
     for key in ["first", "second"] {
         fixture.put(key, 0, UploadMode::Auto).await;
     }

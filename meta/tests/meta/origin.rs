@@ -29,7 +29,7 @@ pub(crate) struct Store {
     pub(crate) heads: u32,
     /// Fails every HEAD, and every inspection of a folder.
     pub(crate) failure: Option<Kind>,
-    /// Its identity as a folder. Without one, the node is of a release that inspects no folders.
+    /// Its identity as a folder. Without one, every call to inspect it fails.
     pub(crate) identity: Option<&'static str>,
     /// The check of conditional writes gets no answer while this is set.
     pub(crate) delays_checks: bool,
@@ -73,12 +73,12 @@ impl Origins for Gateway {
         let mut store = self.0.lock();
         store.heads += 1;
         let (failure, object) = (store.failure.map(failure), store.objects.get(&request.get_ref().key[..]).cloned());
-        Ok(Response::new(v1::LookReply { failure, object, origin_ms: store.now_ms, version_id: String::new() }))
+        Ok(Response::new(v1::LookReply { failure, object, origin_ms: store.now_ms }))
     }
 
     async fn inspect_folders(&self, request: Request<v1::InspectFoldersRequest>) -> Reply<v1::InspectFoldersReply> {
         let store = self.0.lock();
-        let identity = store.identity.ok_or_else(|| Status::unimplemented("InspectFolders"))?.to_owned();
+        let identity = store.identity.ok_or_else(|| Status::unavailable("no inspection"))?.to_owned();
         let report =
             v1::inspect_folders_reply::Report { failure: store.failure.map(failure), identity, has_uploads: false };
         Ok(Response::new(v1::InspectFoldersReply { reports: vec![report; request.get_ref().folders.len()] }))

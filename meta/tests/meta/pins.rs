@@ -1,4 +1,4 @@
-//! The `Pin`, `RenewPin` and `ReleasePin` calls.
+//! The `Pin` and `KeepPins` calls.
 
 use crate::{
     cluster::{Cluster, Node, unique_number},
@@ -67,30 +67,15 @@ async fn a_pin_survives_a_delete_and_a_failover() {
         assert_eq!(holders, [NodeId(11)]);
     }
 
-    let renew = v1::RenewPinRequest {
-        shard: 1,
-        request: Some(cluster.request(1).await),
-        owner: writer.id.0.to_vec().into(),
-        pin: first.pin,
-        duration_ms: 120_000,
+    let pins = Vec::from_iter(first.pin);
+    let keep = async |owner: [u8; 16], renew: &[v1::Ordinal], release: &[v1::Ordinal]| {
+        let (owner, renew, release) = (owner.to_vec().into(), renew.to_vec(), release.to_vec());
+        let request = v1::KeepPinsRequest { shard: 1, owner, pin_ms: 120_000, renew, release, ..Default::default() };
+        cluster.call_leader(async |node: &Node| node.control().keep_pins(request.clone()).await).await.unwrap().ended
     };
-    let call = async |it: &v1::RenewPinRequest| {
-        cluster.call_leader(async |node: &Node| node.control().renew_pin(it.clone()).await).await
-    };
-    let renewed = call(&renew).await.unwrap();
-    assert!(renewed.until_ms > first.until_ms && renewed.duration_ms == 120_000);
-    assert_eq!(call(&renew).await.unwrap().until_ms, renewed.until_ms);
-    let other_owner =
-        v1::RenewPinRequest { owner: vec![9; 16].into(), request: Some(cluster.request(1).await), ..renew };
-    assert!(matches!(call(&other_owner).await, Err(Refusal::UnknownPin(_))));
-
-    let release = |owner: Vec<u8>| v1::ReleasePinRequest { shard: 1, owner: owner.into(), pin: first.pin };
-    let call = async |it: v1::ReleasePinRequest| {
-        cluster.call_leader(async |node: &Node| node.control().release_pin(it.clone()).await).await.unwrap().held
-    };
-    assert!(!call(release(vec![9; 16])).await);
-    assert!(call(release(writer.id.0.to_vec())).await);
-    assert!(!call(release(writer.id.0.to_vec())).await);
+    assert_eq!(keep([9; 16], &pins, &pins).await, pins, "another owner can neither renew nor release it");
+    assert_eq!(keep(writer.id.0, &pins, &[]).await, []);
+    assert_eq!(keep(writer.id.0, &pins, &pins).await, pins);
     // The request ID is remembered, but its pin has been released.
     assert!(matches!(pin(&cluster, &pin_request).await, Err(Refusal::UnknownPin(_))));
 }

@@ -1,4 +1,4 @@
-//! A lookup's packed reply, compared with the one that a client of release 0.3.0 gets.
+//! A lookup's packed reply, compared with the descriptors of `Resolve`.
 
 use crate::{
     cluster::{Cluster, Node},
@@ -18,29 +18,30 @@ fn draw<T: Strategy>(random: &mut TestRunner, strategy: T) -> T::Value {
     strategy.new_tree(random).unwrap().current()
 }
 
-/// Looks up `heads` in both forms, and checks that those prove the same copies. The leader must add `parts`.
-async fn compare(cluster: &Cluster, writer: &Writer, heads: &[&str], parts: &[&str]) -> Runs {
-    let mut replies = Vec::new();
-    for accepts_runs in [false, true] {
-        let request = v1::LookupRequest {
-            shard: 1,
-            namespace: writer.namespace.0,
-            keys: writer.resolve(heads, 0).keys,
-            owner: writer.id.0.to_vec().into(),
-            pin_ms: 2_000,
-            lease_ms: 2_000,
-            manifest_bytes: Some(MANIFEST_BYTES),
-            lease_hits: true,
-            accepts_runs,
-            ..Default::default()
-        };
-        replies
-            .push(cluster.call_leader(async |node: &Node| node.control().lookup(request.clone()).await).await.unwrap());
+/// A lookup that lets the leader lease its hits.
+pub(crate) fn lookup_request(writer: &Writer, heads: &[&str]) -> v1::LookupRequest {
+    v1::LookupRequest {
+        shard: 1,
+        namespace: writer.namespace.0,
+        keys: writer.resolve(heads, 0).keys,
+        owner: writer.id.0.to_vec().into(),
+        pin_ms: 2_000,
+        lease_ms: 2_000,
+        manifest_bytes: Some(MANIFEST_BYTES),
+        lease_hits: true,
+        accepts_runs: true,
+        ..Default::default()
     }
-    let listed = replies[0].leased.as_ref().unwrap();
-    let packed = Runs::decode(&replies[1].runs).unwrap();
+}
+
+/// Looks up `heads`, and checks that the reply proves the same copies as `Resolve` does. The leader must add `parts`.
+async fn compare(cluster: &Cluster, writer: &Writer, heads: &[&str], parts: &[&str]) -> Runs {
+    let request = v1::LookupShardsRequest { items: vec![lookup_request(writer, heads)] };
+    let reply = cluster.call_leader(async |node: &Node| node.control().lookup_shards(request.clone()).await).await;
+    let packed = Runs::decode(&reply.unwrap().items.remove(0).reply.unwrap().runs).unwrap();
     let names = [heads, parts].concat();
-    assert!(replies[0].runs.is_empty());
+    let request = writer.resolve(&names, 2_000);
+    let listed = cluster.call_leader(async |node: &Node| node.control().resolve(request.clone()).await).await.unwrap();
     assert_eq!((packed.positions, listed.items.len()), (names.len(), names.len()));
 
     let mut is_found = vec![false; names.len()];

@@ -98,7 +98,7 @@ async fn a_stale_request_id_is_refused_once_and_the_retry_succeeds() {
     let grant = writer.grant(&cluster).await;
     let another = writer.grant_request(&cluster, 1).await;
     let granted = send_stale_then_retry(&cluster, async |node: &Node, request| {
-        node.control().grant(v1::GrantRequest { request, ..another.clone() }).await
+        node.grant(v1::GrantRequest { request, ..another.clone() }).await
     });
     assert!(!granted.await.grant.is_empty());
     let entries = [entry(0, "key")];
@@ -108,7 +108,7 @@ async fn a_stale_request_id_is_refused_once_and_the_retry_succeeds() {
     let (owner, keys) = (writer.id.0.to_vec(), vec![b"key".to_vec().into()]);
     let pin = v1::PinRequest {
         shard: 1,
-        owner: owner.clone().into(),
+        owner: owner.into(),
         namespace: writer.namespace.0,
         keys,
         duration_ms: 10_000,
@@ -117,13 +117,7 @@ async fn a_stale_request_id_is_refused_once_and_the_retry_succeeds() {
     let pinned = send_stale_then_retry(&cluster, async |node: &Node, request| {
         node.control().pin(v1::PinRequest { request, ..pin.clone() }).await
     });
-    let pin = pinned.await.pin;
-    assert!(pin.is_some());
-    let renew = v1::RenewPinRequest { shard: 1, owner: owner.into(), pin, duration_ms: 20_000, ..Default::default() };
-    let longer = send_stale_then_retry(&cluster, async |node: &Node, request| {
-        node.control().renew_pin(v1::RenewPinRequest { request, ..renew.clone() }).await
-    });
-    assert_eq!(longer.await.duration_ms, 20_000);
+    assert!(pinned.await.pin.is_some());
 
     let items = vec![v1::DeleteItem { key: b"key".to_vec().into(), expected: None }];
     let delete = v1::DeleteRequest { shard: 1, namespace: writer.namespace.0, items, ..Default::default() };

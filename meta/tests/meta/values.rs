@@ -377,7 +377,7 @@ async fn a_follower_redirects_to_the_leader_but_serves_stale_reads() {
     let request = writer.resolve(&["key"], 1_000);
     let refused = refusal(follower.control().resolve(request.clone()).await);
     assert_eq!(refused, Refusal::NotLeader(v1::NotLeader { group: 1, leader: leader.0, address: address.clone() }));
-    let refused = refusal(follower.control().grant(writer.grant_request(&cluster, 1).await).await);
+    let refused = refusal(follower.grant(writer.grant_request(&cluster, 1).await).await);
     assert_eq!(refused, Refusal::NotLeader(v1::NotLeader { group: 1, leader: leader.0, address }));
     let stale = v1::ResolveRequest { stale: true, ..request };
     let known = until("the namespace at the follower", async || follower.control().resolve(stale.clone()).await.ok());

@@ -13,7 +13,7 @@
 use super::client::Client;
 use crate::{
     Change, FailureKind, HeadReply, ListRequest, Listing, Origin, OriginError, OriginTime, Part, PutReply, Reply,
-    Revision, Settings, Upload,
+    Settings, Upload,
     cloud::{self, Delivery, Element, Lookup, NoReply, PROBE_NAME, Request, Response, escape_path, quoted},
     common::{CheckedPart, crc_text, random, stated_md5, version_text},
 };
@@ -242,9 +242,9 @@ impl Origin for Azure {
         Box::pin(async { Ok(()) })
     }
 
-    fn delete<'a>(&'a self, key: &'a ObjectKey, found: Revision<'a>, not_after: OriginTime) -> BoxFuture<'a, Change> {
+    fn delete<'a>(&'a self, key: &'a ObjectKey, etag: &'a str, not_after: OriginTime) -> BoxFuture<'a, Change> {
         Box::pin(async move {
-            match self.delete_blob(key, found.etag, not_after).await {
+            match self.delete_blob(key, etag, not_after).await {
                 Ok(reply) if reply.is_missing_object() => Change::ConditionFailed,
                 Ok(reply) => reply.change(&self.name, not_after),
                 Err(no_reply) => no_reply.into(),

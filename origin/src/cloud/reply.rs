@@ -85,7 +85,6 @@ impl Response {
     pub(crate) fn stored(&self, version: &str, checksum: &str) -> Result<Stored, OriginError> {
         Ok(Stored {
             etag: self.etag()?,
-            version_id: None,
             length: self.object_length()?,
             content_type: self.content_type(),
             uploaded_as: uploaded_as(self.header(version), self.header(checksum)),

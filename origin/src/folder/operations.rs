@@ -12,8 +12,7 @@ use super::{
     tree::Tree,
 };
 use crate::{
-    Change, FailureKind, HeadReply, ListRequest, Listing, Origin, OriginTime, Part, PutReply, Reply, Revision,
-    Settings, Upload,
+    Change, FailureKind, HeadReply, ListRequest, Listing, Origin, OriginTime, Part, PutReply, Reply, Settings, Upload,
     common::{CheckedPart, crc_text, too_late},
 };
 use bytes::Bytes;
@@ -275,9 +274,9 @@ impl Origin for Folder {
         Box::pin(self.run(move |tree| tree.discard(&id)))
     }
 
-    fn delete<'a>(&'a self, key: &'a ObjectKey, found: Revision<'a>, not_after: OriginTime) -> BoxFuture<'a, Change> {
+    fn delete<'a>(&'a self, key: &'a ObjectKey, etag: &'a str, not_after: OriginTime) -> BoxFuture<'a, Change> {
         let key = key.clone();
-        let etag = found.etag.to_owned();
+        let etag = etag.to_owned();
         let delete = self.locked(Sharing::Exclusive, move |tree| tree.delete(&key, &etag, not_after));
         Box::pin(async move { delete.await.unwrap_or_else(Change::Failed) })
     }

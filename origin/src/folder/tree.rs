@@ -100,7 +100,6 @@ impl Tree {
         let length = stat.st_size.cast_unsigned();
         let mut stored = Stored {
             etag,
-            version_id: None,
             length,
             content_type: String::new(),
             uploaded_as: None,

@@ -1,7 +1,7 @@
 //! Lists the keys of an S3 origin, and fetches the pages for `cloud::list`.
 //!
-//! A client may take a resume token to a data node of an older release, which passes it to the store unchecked. Every
-//! token that leaves this module is therefore the store's own, for a position at or before the last returned key.
+//! A client may take a resume token to any data node, also to one of the last release. Every
+//! token that leaves this module is the store's own, for a position at or before the last returned key.
 //!
 //! `cloud::list` has a token of its own, called `cursors` here, because it needs several positions in a store that does
 //! not list in byte order. A *marker* is the store's token. A name is *left out* if it is no valid key.

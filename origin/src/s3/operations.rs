@@ -11,7 +11,7 @@
 use super::{client::Client, encryption::Encryption, md5};
 use crate::{
     Change, FailureKind, HeadReply, ListRequest, Listing, Origin, OriginError, OriginTime, Part, PutReply, Reply,
-    Revision, Settings, Upload,
+    Settings, Upload,
     check::creates_once,
     cloud::{
         self, Element, Lookup, NoReply, PROBE_NAME, Request, Response, escape_path, escape_xml, malformed, quoted,
@@ -283,23 +283,18 @@ impl Origin for S3 {
         Box::pin(self.abort_upload(upload.key.as_str(), &upload.id))
     }
 
-    fn delete<'a>(&'a self, key: &'a ObjectKey, found: Revision<'a>, not_after: OriginTime) -> BoxFuture<'a, Change> {
+    fn delete<'a>(&'a self, key: &'a ObjectKey, etag: &'a str, not_after: OriginTime) -> BoxFuture<'a, Change> {
         Box::pin(async move {
-            // Only the HEAD of an older release reports a version ID. The shard leader then does not wait out an
-            // unanswered delete, which could remove a later object with the same ETag.
-            if found.version_id.is_some() {
-                return Change::ConditionFailed;
-            }
             // MinIO ignores the condition. A lookup cannot replace it, but leaves only a moment for another writer.
             if !self.client.is_amazon().await {
                 match self.head(key).await {
-                    Ok(head) if head.object.as_ref().is_some_and(|now| now.etag == found.etag) => {}
+                    Ok(head) if head.object.as_ref().is_some_and(|now| now.etag == etag) => {}
                     Ok(_) => return Change::ConditionFailed,
                     Err(error) => return Change::Failed(error),
                 }
             }
             // Without a version ID, a bucket with versioning keeps the object behind a delete marker.
-            let request = self.request(Method::DELETE, key.as_str()).header("if-match", quoted(found.etag));
+            let request = self.request(Method::DELETE, key.as_str()).header("if-match", quoted(etag));
             match self.client.send_until(&request, Bytes::new(), not_after).await {
                 Ok(reply) if reply.is_missing_object() => Change::ConditionFailed,
                 Ok(reply) => reply.change(&self.name, not_after),

@@ -1,6 +1,6 @@
 //! What every origin must do. The cases of one store share its server, each under its own prefix.
 
-use crate::fixture::{CONTAINER, Object, Store, delete, head, key, later, list, now, open, passes_check, revision};
+use crate::fixture::{CONTAINER, Object, Store, delete, head, key, later, list, now, open, passes_check};
 use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _, stream};
 use quarry_origin::{Change, FailureKind, ListRequest, OriginTime, Part};
@@ -271,7 +271,7 @@ async fn late_requests_are_refused(store: &Store) {
 
     assert_eq!(object.commit(origin, &receipts).await, Change::Done);
     let stored = head(origin, "key").await.expect("it exists");
-    let change = origin.delete(&key("key"), revision(&stored), past).await;
+    let change = origin.delete(&key("key"), &stored.etag, past).await;
     assert!(is_late(&change) && head(origin, "key").await.is_some(), "{change:?}");
 
     let mut aborted = Object::new("aborted", "bytes");
@@ -380,7 +380,6 @@ async fn a_delete_in_a_versioned_bucket_leaves_a_marker_over_our_version_only(em
     let origin = &*open(&emulator.create_container("versioned"), emulator.environment());
     emulator.enable_versioning("versioned");
     let first = Object::new("key", "ours").put(origin).await;
-    assert_eq!(first.version_id, None);
     assert_eq!(delete(origin, "key", &first).await, Change::Done);
     assert_eq!((head(origin, "key").await, emulator.versions("versioned")), (None, (1, 1)));
     assert!(list(origin, "", "", 10).await.is_empty());

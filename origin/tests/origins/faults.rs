@@ -4,7 +4,7 @@ use crate::{
     fixture::{Object, head, key, list, open, variables},
     scripted::{Scripted, failure, reply, with_dying_connection},
 };
-use quarry_origin::{Change, FailureKind, ListRequest, Origin, OriginTime, Revision};
+use quarry_origin::{Change, FailureKind, ListRequest, Origin, OriginTime};
 use quarry_origin_emulators::{REJECTIONS, SERVER_ERRORS};
 use reqsign_core::{hash::base64_encode, time::Timestamp};
 use std::{sync::Arc, time::Duration};
@@ -66,7 +66,7 @@ async fn a_commit_or_delete_is_sent_once_and_is_unanswered_unless_it_was_refused
         ] {
             let lookup = if url.starts_with("s3") { Some(found()) } else { None };
             let (origin, server) = scripted(url, &[lookup.as_slice(), std::slice::from_ref(&answer)].concat()).await;
-            let deleted = origin.delete(&key("key"), Revision { etag: "e", version_id: None }, in_a_minute()).await;
+            let deleted = origin.delete(&key("key"), "e", in_a_minute()).await;
             let committed = commit(&*origin, in_a_minute()).await;
             assert_eq!([outcome(&deleted), outcome(&committed)], [expected; 2], "{url}: {answer}");
             let is_change = |request: &&String| !request.starts_with("GET ") && !request.starts_with("HEAD ");
@@ -88,7 +88,7 @@ async fn every_error_that_the_sdks_retry_is_an_outage_for_every_request() {
                 if is_s3 { failure(status, code) } else { reply(status, &format!("x-ms-error-code: {code}\r\n"), "") };
             server.set_replies(&if is_s3 { vec![found(), answer] } else { vec![answer] });
             let changes = [
-                origin.delete(name, Revision { etag: "e", version_id: None }, in_a_minute()).await,
+                origin.delete(name, "e", in_a_minute()).await,
                 commit(&*origin, in_a_minute()).await,
                 origin.put(upload, object.bytes.clone(), in_a_minute()).await.change,
             ];
@@ -219,10 +219,8 @@ async fn an_azure_block_that_arrives_with_another_checksum_is_overwritten() {
 #[tokio::test]
 async fn an_s3_delete_names_only_the_etag_that_the_object_still_has() {
     let (origin, server) = scripted("s3://saved", &[found(), found(), reply(204, "", "")]).await;
-    for (etag, version_id, expected) in
-        [("e", Some("v1"), Change::ConditionFailed), ("old", None, Change::ConditionFailed), ("e", None, Change::Done)]
-    {
-        assert_eq!(origin.delete(&key("key"), Revision { etag, version_id }, in_a_minute()).await, expected);
+    for (etag, expected) in [("old", Change::ConditionFailed), ("e", Change::Done)] {
+        assert_eq!(origin.delete(&key("key"), etag, in_a_minute()).await, expected);
     }
     let [_, _, delete] = &server.requests()[..] else { panic!("two lookups and one delete") };
     assert!(delete.starts_with("DELETE ") && delete.contains("if-match: \"e\"") && !delete.contains("versionId"));
@@ -247,7 +245,7 @@ async fn no_request_follows_a_failed_condition_on_its_connection() {
     let refusal = with_dying_connection(&failure(412, "ConditionNotMet"));
     let (origin, _server) = scripted("az://account/saved", &[refusal]).await;
     for _ in 0..4 {
-        let change = origin.delete(&key("key"), Revision { etag: "e", version_id: None }, in_a_minute()).await;
+        let change = origin.delete(&key("key"), "e", in_a_minute()).await;
         assert_eq!(change, Change::ConditionFailed);
     }
 }
@@ -371,7 +369,6 @@ async fn a_page_in_tree_order_is_sorted_and_has_no_directories() {
     }
 }
 
-/// An older data node passes any token to the store.
 #[tokio::test]
 async fn an_s3_listing_returns_only_tokens_of_the_store_and_needs_none() {
     let page = |names: &[&str], next: &str| {

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use md5::{Digest as _, Md5};
-use quarry_origin::{Change, ListRequest, Origin, OriginTime, Part, Revision, Settings, Stored, Upload};
+use quarry_origin::{Change, ListRequest, Origin, OriginTime, Part, Settings, Stored, Upload};
 use quarry_origin_emulators::{Emulator, Kind};
 use quarry_wire::{
     ids::WriterId,
@@ -164,12 +164,8 @@ pub(crate) async fn head(origin: &dyn Origin, name: &str) -> Option<Stored> {
     origin.head(&key(name)).await.expect("the origin answers").object
 }
 
-pub(crate) fn revision(stored: &Stored) -> Revision<'_> {
-    Revision { etag: &stored.etag, version_id: stored.version_id.as_deref() }
-}
-
 pub(crate) async fn delete(origin: &dyn Origin, name: &str, stored: &Stored) -> Change {
-    origin.delete(&key(name), revision(stored), later(origin).await).await
+    origin.delete(&key(name), &stored.etag, later(origin).await).await
 }
 
 /// Follows the resume tokens to the end.

@@ -1,6 +1,6 @@
 //! What only a folder can meet: links, collisions, its lock and its own files.
 
-use crate::fixture::{Object, Store, delete, head, key, later, list, now, open_with, passes_check, revision};
+use crate::fixture::{Object, Store, delete, head, key, later, list, now, open_with, passes_check};
 use futures::{StreamExt as _, stream};
 use quarry_origin::{Change, Expected, FailureKind, ListRequest, OriginTime, Part, Settings};
 use std::{
@@ -204,7 +204,7 @@ async fn a_folder_without_the_expected_identity_answers_no_request_and_stays_emp
             origin.stage(upload, object.part(0)).await.err(),
             origin.abort(upload).await.err(),
             failed(origin.commit(upload, &receipts, end).await),
-            failed(origin.delete(&old, revision(&stored), end).await),
+            failed(origin.delete(&old, &stored.etag, end).await),
             settings.inspect_folder("saved", true).err(),
         ];
         assert_eq!(errors.map(|error| error.map(|error| error.kind)), [Some(FailureKind::Unavailable); 11]);

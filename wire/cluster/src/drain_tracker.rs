@@ -127,11 +127,6 @@ impl DrainTracker {
         if self.until == Until::Moved || asked_at > leases_end { Verdict::Done } else { Verdict::Wait }
     }
 
-    /// Takes a round in which a shard's leader ran a build that moves no values. Another node may soon lead.
-    pub fn observe_older_leader(&mut self, at: Duration) -> Verdict {
-        self.check_blocked(at, Some(FAILING_MAX))
-    }
-
     /// Returns how long the drain may stay blocked, or `None` if an unfinished shard can still make progress.
     fn blocked_timeout(&self) -> Option<Duration> {
         let mut longest: Option<Duration> = None;

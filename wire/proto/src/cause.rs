@@ -1,20 +1,19 @@
 //! The causes of `Malformed` refusals that callers act on.
 //!
-//! A cause travels as a number beside the refusal. [`Refusal`] is a released type that cannot gain a field, and
-//! released builds know a cause only by the refusal's `field`, so each cause also has a fixed name there.
+//! A cause travels as a number beside the refusal. Within a process, [`Refusal`] has no room for it, so each cause
+//! also has a fixed name in the refusal's `field`.
 
 use crate::{refusal::Refusal, v1};
 use std::fmt::Display;
 
 pub use crate::v1::refusal::Cause;
 
-const FIELDS: [(Cause, &str); 8] = [
+const FIELDS: [(Cause, &str); 7] = [
     (Cause::StateVersion, "state version"),
     (Cause::Shard, "shard"),
     (Cause::Key, "key"),
     (Cause::StampAhead, "request.applied_ms"),
     (Cause::UnusableId, "request"),
-    (Cause::UnknownMethod, "the method"),
     (Cause::MasterKey, "master key"),
     (Cause::DataKey, "data key"),
 ];
@@ -71,11 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn the_fields_of_released_builds_are_decoded() {
-        assert_eq!(received("request.applied_ms", 0), Cause::StampAhead);
-        assert_eq!(received("request", 0), Cause::UnusableId);
-        assert_eq!(received("state version", 0), Cause::StateVersion);
-        assert_eq!(received("shard", 99), Cause::Shard);
-        assert_eq!(received("requested_bytes", 0), Cause::Unspecified);
+    fn an_unknown_cause_leaves_the_field_alone() {
+        assert_eq!(received("requested_bytes", 99), Cause::Unspecified);
     }
 }

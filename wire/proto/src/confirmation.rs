@@ -33,7 +33,7 @@ impl Confirmation {
     }
 }
 
-/// Makes a `Describe` fail at any node but the directory's confirmed leader. An older server ignores this.
+/// Makes a `Describe` fail at any node but the directory's confirmed leader.
 pub fn demand_majority(headers: &mut MetadataMap) {
     headers.insert(HEADER, MetadataValue::from_static(MAJORITY));
 }

@@ -99,4 +99,10 @@ mod tests {
         }
         assert!(Check.call(Announce.call(Request::new(())).unwrap()).is_ok());
     }
+
+    #[test]
+    fn release_0_4_0_has_version_1_in_common_with_this_build() {
+        assert_eq!(call(Some(1.into())), Ok(()));
+        assert_eq!(Announce.call(Request::new(())).unwrap().metadata().get(HEADER).unwrap(), "1-2");
+    }
 }

@@ -1,9 +1,6 @@
 //! Refusals of whole calls: one encoded [`v1::Refusal`] in the details of a gRPC status.
 
-use crate::v1::{
-    self,
-    refusal::{Cause, Kind},
-};
+use crate::v1::{self, refusal::Kind};
 use prost::Message as _;
 use quarry_wire::certificate::Role;
 use std::fmt;
@@ -20,12 +17,6 @@ impl v1::UnknownNamespace {
 }
 
 impl Kind {
-    /// The refusal of a call that needs state version 9.
-    #[must_use]
-    pub fn upgrade_unfinished() -> Self {
-        Cause::StateVersion.refusal("9: update all nodes, then run raft-admin finish-upgrade", "an older one")
-    }
-
     /// The matching gRPC code, for generic gRPC tools.
     #[must_use]
     pub const fn code(&self) -> Code {
@@ -159,7 +150,12 @@ impl fmt::Display for Kind {
                 it.found, it.min, it.max
             ),
             Self::WrongCluster(it) => {
-                write!(f, "this is cluster {}, the request is for {}", hex(&it.expected), hex(&it.found))
+                write!(
+                    f,
+                    "this is cluster {}, the request is for {}",
+                    hex::encode(&it.expected),
+                    hex::encode(&it.found)
+                )
             }
             Self::StaleGeneration(it) => {
                 write!(f, "the cluster is in generation {}, the request is for generation {}", it.expected, it.found)
@@ -208,7 +204,9 @@ impl fmt::Display for Kind {
                 ordinal(it.expected),
                 ordinal(it.found)
             ),
-            Self::AlreadyBootstrapped(it) => write!(f, "this node already belongs to cluster {}", hex(&it.cluster)),
+            Self::AlreadyBootstrapped(it) => {
+                write!(f, "this node already belongs to cluster {}", hex::encode(&it.cluster))
+            }
             Self::TooManyRequests(it) => {
                 write!(f, "too many requests: {} is limited to {}", it.resource, it.limit)?;
                 if let Some((_, setting)) = LIMIT_SETTINGS.iter().find(|(resource, _)| *resource == it.resource) {
@@ -259,10 +257,6 @@ fn write_forbidden(f: &mut fmt::Formatter<'_>, forbidden: &v1::Forbidden) -> fmt
             write!(f, "this request ({request}) must come from {}, but the caller is {found}", expected.join(" or "))
         }
     }
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 fn ordinal(it: Option<v1::Ordinal>) -> String {

@@ -3,14 +3,14 @@
 //! Transports and retry loops handle an [`Encoded`] call and the bytes of its reply. They are therefore compiled once,
 //! whereas tonic's generated clients are compiled again for each method and each crate that calls it.
 
-use crate::{confirmation::Confirmation, multiplex, protocol::Announce, refusal::Refusal, v1};
+use crate::{confirmation::Confirmation, multiplex, protocol::Announce, v1};
 use bytes::{Buf as _, BufMut as _, Bytes};
 use http::uri::PathAndQuery;
 use quarry_wire::limits::MESSAGE_BYTES_MAX;
 use std::{marker::PhantomData, pin::Pin};
 use tokio::time::Instant;
 use tonic::{
-    Code, Request, Status,
+    Request, Status,
     client::Grpc,
     codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
     metadata::MetadataMap,
@@ -40,7 +40,7 @@ pub struct Rpc<R> {
 
 impl<R: Reply> Rpc<R> {
     fn new(path: &'static str, request: &impl prost::Message) -> Self {
-        let encoded = Encoded { path, body: request.encode_to_vec().into(), add_headers: |_| {}, if_unknown: None };
+        let encoded = Encoded { path, body: request.encode_to_vec().into(), add_headers: |_| {} };
         Self { encoded, reply: PhantomData }
     }
 
@@ -55,12 +55,6 @@ impl<R: Reply> Rpc<R> {
     /// Makes a `Describe` fail at any node but the directory's confirmed leader.
     pub fn demanding_majority(mut self) -> Self {
         self.encoded.add_headers = crate::confirmation::demand_majority;
-        self
-    }
-
-    /// Fails with this refusal, instead of `Unimplemented`, at a node whose release lacks the method.
-    pub fn if_unknown(mut self, refusal: fn() -> Refusal) -> Self {
-        self.encoded.if_unknown = Some(refusal);
         self
     }
 
@@ -84,7 +78,6 @@ pub struct Encoded {
     path: &'static str,
     body: Bytes,
     add_headers: fn(&mut MetadataMap),
-    if_unknown: Option<fn() -> Refusal>,
 }
 
 impl Encoded {
@@ -111,15 +104,6 @@ impl Encoded {
         request
     }
 
-    /// Applies [`Rpc::if_unknown`] to the status of a failed attempt.
-    #[must_use]
-    pub fn explain(&self, status: Status) -> Status {
-        match self.if_unknown {
-            Some(refusal) if status.code() == Code::Unimplemented => refusal().into(),
-            _ => status,
-        }
-    }
-
     /// Like [`Rpc::send`].
     #[must_use]
     pub fn send(&self, channel: Channel, deadline: Option<Instant>) -> Pending<'_> {
@@ -128,7 +112,7 @@ impl Encoded {
             grpc = grpc.max_decoding_message_size(MESSAGE_BYTES_MAX);
             grpc.ready().await.map_err(|error| Status::unknown(format!("Service was not ready: {error}")))?;
             let reply = grpc.unary(self.request(deadline), PathAndQuery::from_static(self.path), Verbatim).await;
-            reply.map(tonic::Response::into_inner).map_err(|status| self.explain(status))
+            reply.map(tonic::Response::into_inner)
         })
     }
 }

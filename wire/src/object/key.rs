@@ -99,7 +99,7 @@ impl ObjectKey {
         !self.is_folder()
     }
 
-    /// Whether every origin can hold this key. Builds before state version 10 decode no other key.
+    /// Whether every origin can hold this key.
     #[must_use]
     pub fn is_portable(&self) -> bool {
         !self.is_folder() && [OriginKind::Azure, OriginKind::Folder].into_iter().all(|it| self.check_for(it).is_ok())

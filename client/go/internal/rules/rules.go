@@ -135,11 +135,3 @@ func isHeaderValue(text string) bool {
 	isUnprintable := func(letter rune) bool { return letter < ' ' || letter >= utf8.RuneSelf-1 }
 	return strings.IndexFunc(text, isUnprintable) < 0 && strings.TrimSpace(text) == text
 }
-
-// TTL returns the time to live of a put, which has two names.
-func TTL(ttl, hold time.Duration) time.Duration {
-	if ttl != 0 {
-		return ttl
-	}
-	return hold
-}

@@ -1,7 +1,7 @@
 """Connections and namespace management.
 
 `Client` blocks, and `AsyncClient` has the same methods for asyncio. Both wrap the native client, which a `Link` opens
-once in each process. The argument `least` is another name for `min_copies`.
+once in each process.
 """
 
 from typing import Self, Unpack
@@ -14,7 +14,7 @@ from .._core.settings import Location, Options, Settings, resolve
 from .._core.stats import Stats
 from .._namespace import AsyncNamespace, Namespace
 from .._objects.handles import AsyncObjects, Objects, create_objects
-from .._objects.options import NamespaceChange, ObjectsOptions, in_seconds, min_copies_of
+from .._objects.options import NamespaceChange, ObjectsOptions, check_min_copies, in_seconds
 
 
 class _Base:
@@ -56,7 +56,6 @@ class Client(_Base):
         durable: bool = False,
         copies: int = 2,
         min_copies: int | None = None,
-        least: int | None = None,
         quota_bytes: int | None = None,
         exist_ok: bool = False,
         timeout: float | None = None,
@@ -70,8 +69,7 @@ class Client(_Base):
             quota_bytes: the limit of the namespace's bytes, all copies counted; by default none.
             exist_ok: opens an existing namespace of the same class, with its own settings.
         """
-        least = min_copies_of(min_copies, least)
-        spec = {"name": name, "durable": durable, "copies": copies, "least": least, "quota_bytes": quota_bytes}
+        spec = _spec(name, durable, copies, min_copies, quota_bytes)
         return Namespace(self._native.create_namespace(spec, exist_ok, timeout).wait(), self._link)
 
     def objects(self, name: str, *, timeout: float | None = None) -> Objects:
@@ -148,14 +146,12 @@ class AsyncClient(_Base):
         durable: bool = False,
         copies: int = 2,
         min_copies: int | None = None,
-        least: int | None = None,
         quota_bytes: int | None = None,
         exist_ok: bool = False,
         timeout: float | None = None,
     ) -> AsyncNamespace:
         """See `Client.create_namespace`."""
-        least = min_copies_of(min_copies, least)
-        spec = {"name": name, "durable": durable, "copies": copies, "least": least, "quota_bytes": quota_bytes}
+        spec = _spec(name, durable, copies, min_copies, quota_bytes)
         return AsyncNamespace(await run(self._native.create_namespace(spec, exist_ok, timeout)), self._link)
 
     async def objects(self, name: str, *, timeout: float | None = None) -> AsyncObjects:
@@ -222,3 +218,9 @@ async def connect_async(cluster: Location | None = None, **options: Unpack[Optio
     """`connect` for asyncio."""
     settings = resolve(cluster, **options)
     return AsyncClient(await run(open_connection(settings)), settings)
+
+
+def _spec(name: str, durable: bool, copies: int, min_copies: int | None, quota_bytes: int | None) -> dict[str, object]:
+    """The settings of a namespace of values, in the form that the native client reads."""
+    check_min_copies(min_copies)
+    return {"name": name, "durable": durable, "copies": copies, "min_copies": min_copies, "quota_bytes": quota_bytes}

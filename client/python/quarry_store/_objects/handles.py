@@ -342,7 +342,6 @@ class Objects(_Base):
 
     put = blocking(put)
     put_file = blocking(put_file)
-    host_write = put_file
     get = blocking(get)
     get_into = blocking(get_into)
     stat = blocking(stat)
@@ -409,7 +408,6 @@ class AsyncObjects(_Base):
 
     put = awaitable(put)
     put_file = awaitable(put_file)
-    host_write = put_file
     get = awaitable(get)
     get_into = awaitable(get_into)
     stat = awaitable(stat)

@@ -1,13 +1,12 @@
 """The settings of a namespace of objects, and the options of its calls.
 
-The `TypedDict`s declare the keyword arguments that users pass. Two settings have a second name, under which the native
-client reads them: `hold` for `ttl`, and `least` for `min_copies`.
+The `TypedDict`s declare the keyword arguments that users pass.
 """
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Any, Literal, SupportsFloat, SupportsIndex, TypeAlias, TypedDict
+from typing import Literal, SupportsFloat, SupportsIndex, TypeAlias, TypedDict
 
 from .._object_stat import ObjectStat
 from ..errors import InvalidArgumentError
@@ -29,11 +28,9 @@ class ObjectsOptions(TypedDict, total=False):
     origin: str | None
     copies: int
     min_copies: int | None
-    least: int | None
     quota_bytes: int | None
     upload: Upload | None
     ttl: Seconds | None
-    hold: Seconds | None
     upload_rate: int | None
     upload_parts: int | None
     revalidate_after: Seconds | None
@@ -46,7 +43,6 @@ class NamespaceChange(TypedDict, total=False):
     quota_bytes: int | None
     upload: Upload
     ttl: Seconds | None
-    hold: Seconds | None
     upload_rate: int | None
     upload_parts: int
     revalidate_after: Seconds
@@ -59,7 +55,6 @@ class PutOptions(TypedDict, total=False):
     copies: int | None
     upload: Upload | None
     ttl: Seconds | None
-    hold: Seconds | None
     content_type: str | None
     metadata: Mapping[str, str] | None
     after: Iterable[Named] | None
@@ -77,21 +72,19 @@ class Spec:
     name: str
     origin: str | None = None
     copies: int = 2
-    least: int | None = None
+    min_copies: int | None = None
     quota_bytes: int | None = None
     upload: Upload | None = None
-    hold: Seconds | None = None
+    ttl: Seconds | None = None
     upload_rate: int | None = None
     upload_parts: int | None = None
     revalidate_after: Seconds | None = None
     overwrite: bool = False
-    ttl: Seconds | None = None
-    min_copies: int | None = None
 
     def __post_init__(self) -> None:
-        self.hold = seconds(ttl_of(self.ttl, self.hold))
+        self.ttl = ttl_seconds(self.ttl)
         self.revalidate_after = seconds(self.revalidate_after)
-        self.least = min_copies_of(self.min_copies, self.least)
+        check_min_copies(self.min_copies)
 
 
 @dataclass
@@ -100,7 +93,7 @@ class Terms:
 
     copies: int | None = None
     upload: Upload | None = None
-    hold: Seconds | None = None
+    ttl: Seconds | None = None
     content_type: str | None = None
     metadata: Mapping[str, str] | None = None
     after: Iterable[Named] | None = None
@@ -113,7 +106,6 @@ class Terms:
     if_absent: bool = False
     if_version: str | None = None
     if_etag: str | None = None
-    ttl: Seconds | None = None
 
     def __post_init__(self) -> None:
         self.metadata = dict(self.metadata or {})
@@ -121,7 +113,7 @@ class Terms:
             raise TypeError("the names and values of metadata must be strings")
         if isinstance(self.wait_for_origin, bool):
             self.wait_for_origin = UPLOAD_TIMEOUT if self.wait_for_origin else None
-        self.hold = seconds(ttl_of(self.ttl, self.hold))
+        self.ttl = ttl_seconds(self.ttl)
         self.wait_for_origin = seconds(self.wait_for_origin)
         self.after = [_key_and_version(it) for it in self.after or ()]
 
@@ -135,36 +127,23 @@ def _key_and_version(named: Named) -> tuple[str, str]:
     return key.decode() if isinstance(key, bytes) else key, version
 
 
-def ttl_of(ttl: Seconds | None, hold: Seconds | None) -> Seconds | None:
-    """Accepts either name of the setting."""
-    if ttl is not None and hold is not None:
-        raise TypeError("hold is another name for ttl: pass only one")
-    name, given = ("hold", hold) if ttl is None else ("ttl", ttl)
-    # The native module would also refuse it, but under the name of its own field.
-    if given is not None and not isinstance(given, (int, float, timedelta, SupportsFloat, SupportsIndex)):
-        raise TypeError(f"{name} must be a number of seconds or a timedelta, found {given!r}")
-    return given
+def ttl_seconds(ttl: Seconds | None) -> float | None:
+    # The native module would also refuse it, but without saying what it accepts.
+    if ttl is not None and not isinstance(ttl, (int, float, timedelta, SupportsFloat, SupportsIndex)):
+        raise TypeError(f"ttl must be a number of seconds or a timedelta, found {ttl!r}")
+    return seconds(ttl)
 
 
-def min_copies_of(min_copies: int | None, least: int | None) -> int | None:
-    """Accepts either name of the setting."""
-    if min_copies is not None and least is not None:
-        raise TypeError("least is another name for min_copies: pass only one")
+def check_min_copies(min_copies: int | None) -> None:
     if min_copies is not None and (isinstance(min_copies, float) or min_copies not in (1, 2, 3)):
         raise InvalidArgumentError(f"min_copies must be 1 to 3, found {min_copies!r}")
-    return least if min_copies is None else min_copies
-
-
-def with_one_ttl(options: Mapping[str, Any]) -> dict[str, Any]:
-    """Renames `ttl` to `hold`, so that either replaces a default of the other name."""
-    renamed = dict(options)
-    if "ttl" in renamed:
-        renamed["hold"] = ttl_of(renamed.pop("ttl"), renamed.get("hold"))
-    return renamed
 
 
 def in_seconds(settings: NamespaceChange) -> dict[str, object]:
-    return {name: seconds(it) if isinstance(it, timedelta) else it for name, it in with_one_ttl(settings).items()}
+    converted = {name: seconds(it) if isinstance(it, timedelta) else it for name, it in settings.items()}
+    if "ttl" in settings:
+        converted["ttl"] = ttl_seconds(settings["ttl"])
+    return converted
 
 
 def seconds(duration: Seconds | None) -> float | None:

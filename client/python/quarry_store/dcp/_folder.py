@@ -196,12 +196,12 @@ def _versions(stats: Iterable[ObjectStat | None]) -> set[tuple[str, str | None]]
 
 
 def put_options(
-    folder: Folder, step: int | str, persist_every: int | None, hold: Seconds | None, copies: int | None
+    folder: Folder, step: int | str, persist_every: int | None, ttl: Seconds | None, copies: int | None
 ) -> PutOptions:
     """Returns the options of all puts of one save."""
     options = PutOptions(copies=copies, timeout=folder.timeout)
     if persist_every is None:
-        if hold is not None:
+        if ttl is not None:
             raise InvalidArgumentError("ttl applies to the steps that persist_every skips, so it needs that option")
         return options
     if isinstance(step, str):
@@ -211,7 +211,7 @@ def put_options(
     if folder.objects.origin is None:
         raise InvalidArgumentError(f"persist_every needs an origin, and the namespace {folder.objects.name} has none")
     # The TTL is for the skipped steps only.
-    options.update({"upload": "never", "hold": hold} if step % persist_every else {"upload": "auto"})
+    options.update({"upload": "never", "ttl": ttl} if step % persist_every else {"upload": "auto"})
     # `keep_last` spares a milestone. If no step is skipped, that would leave it nothing to delete.
     if persist_every > 1 and step % persist_every == 0:
         options["metadata"] = {Rules.MILESTONE: "true"}

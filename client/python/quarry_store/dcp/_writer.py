@@ -22,7 +22,7 @@ from torch.distributed.checkpoint.storage import StorageWriter, WriteResult
 
 from .._objects.background import log_failed_save
 from .._objects.handles import Objects
-from .._objects.options import UPLOAD_TIMEOUT, Seconds, ttl_of
+from .._objects.options import UPLOAD_TIMEOUT, Seconds, ttl_seconds
 from .._objects.run import Run
 from ..errors import InvalidArgumentError, NoSpaceError, QuarryError
 from . import _format
@@ -57,12 +57,11 @@ class QuarryWriter(FolderStorage, StorageWriter):
         *,
         persist_every: int | None = None,
         ttl: Seconds | None = None,
-        hold: Seconds | None = None,
         copies: int | None = None,
         timeout: float = TIMEOUT,
     ) -> None:
         self._folder = Folder.of(store, name, timeout)
-        self._options = put_options(self._folder, name, persist_every, ttl_of(ttl, hold), copies)
+        self._options = put_options(self._folder, name, persist_every, ttl_seconds(ttl), copies)
         self._save_id = str(uuid.uuid4())
         self._rank = 0
         self._began = 0.0

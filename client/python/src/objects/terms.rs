@@ -14,10 +14,10 @@ pub(crate) struct Spec {
     name: String,
     origin: Option<String>,
     copies: i128,
-    least: Option<i128>,
+    min_copies: Option<i128>,
     quota_bytes: Option<i128>,
     upload: Option<String>,
-    hold: Option<f64>,
+    ttl: Option<f64>,
     upload_rate: Option<i128>,
     upload_parts: Option<i128>,
     revalidate_after: Option<f64>,
@@ -32,8 +32,8 @@ impl TryFrom<Spec> for ObjectsSpec {
         if let Some(origin) = from.origin {
             spec = spec.origin(origin.parse().map_err(Exception::invalid)?);
         }
-        if let Some(least) = from.least {
-            spec = spec.min_copies(number("min_copies", least)?);
+        if let Some(copies) = from.min_copies {
+            spec = spec.min_copies(number("min_copies", copies)?);
         }
         if let Some(bytes) = from.quota_bytes {
             spec = spec.quota_bytes(number("quota_bytes", bytes)?);
@@ -41,8 +41,8 @@ impl TryFrom<Spec> for ObjectsSpec {
         if let Some(upload) = from.upload {
             spec = spec.upload(upload_mode(&upload)?);
         }
-        if let Some(hold) = from.hold {
-            spec = spec.ttl(seconds("ttl", hold)?);
+        if let Some(ttl) = from.ttl {
+            spec = spec.ttl(seconds("ttl", ttl)?);
         }
         if let Some(rate) = from.upload_rate {
             spec = spec.upload_rate(number("upload_rate", rate)?);
@@ -63,7 +63,7 @@ impl TryFrom<Spec> for ObjectsSpec {
 pub(super) struct Terms {
     copies: Option<i128>,
     upload: Option<String>,
-    hold: Option<f64>,
+    ttl: Option<f64>,
     content_type: Option<String>,
     metadata: Option<BTreeMap<String, String>>,
     if_absent: bool,
@@ -94,8 +94,8 @@ impl TryFrom<Terms> for ObjectOptions {
         if let Some(upload) = terms.upload {
             options = options.upload(upload_mode(&upload)?);
         }
-        if let Some(hold) = terms.hold {
-            options = options.ttl(seconds("ttl", hold)?);
+        if let Some(ttl) = terms.ttl {
+            options = options.ttl(seconds("ttl", ttl)?);
         }
         if let Some(bytes) = terms.expected_length {
             options = options.expected_length(number("expected_length", bytes)?);

@@ -237,9 +237,9 @@ def test_only_every_nth_step_is_uploaded_and_the_others_lose_their_metadata_firs
     with pytest.raises(qs.UploadError):
         QuarryWriter(run, 3).wait_for_origin(120)
     assert [path.name for path in (cluster.origin_folder / run.objects.name / "run").iterdir()] == ["step-2"]
-    assert [it.hold for it in run.objects.scan(run.key(2))] == [None, None]
+    assert [it.ttl for it in run.objects.scan(run.key(2))] == [None, None]
     metadata, shard = run.objects.scan(run.key(3))
-    assert 3000 < metadata.hold < shard.hold <= 3600
+    assert 3000 < metadata.ttl < shard.ttl <= 3600
     assert run.latest().step == 3
 
 
@@ -256,7 +256,7 @@ def test_a_step_whose_shard_is_gone_is_not_the_latest_and_can_be_saved_again(run
 
 def test_a_hold_that_ends_during_the_save_fails_it(run: Run) -> None:
     with fails_with(qs.QuarryError, ""):
-        save_small(run, 1, persist_every=2, hold=0.001)
+        save_small(run, 1, persist_every=2, ttl=0.001)
     assert run.latest() is None
     eventually(lambda: not list(run.objects.list()))
 
@@ -323,7 +323,7 @@ def test_a_save_that_can_never_fit_is_refused_at_its_start(client: Client) -> No
 
 
 def test_wrong_arguments_are_refused(run: Run, client: Client) -> None:
-    for name, options in [(1, {"persist_every": 0}), (1, {"hold": 5}), (-1, {})]:
+    for name, options in [(1, {"persist_every": 0}), (1, {"ttl": 5}), (-1, {})]:
         with pytest.raises(qs.InvalidArgumentError):
             QuarryWriter(run, name, **options)
     for folder, options in [("", {}), ("quarry://other/a", {}), ("a", {"persist_every": 2})]:

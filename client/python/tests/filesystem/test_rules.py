@@ -252,7 +252,7 @@ def test_the_marker_of_a_step_that_expires_ends_before_its_parts(fs: AbstractFil
     quarry(f"cp -r {url}/step-1 {url}/step-3")
     for step in (1, 2, 3):
         marker, shard = objects.scan(f"step-{step}/")
-        assert marker.hold < shard.hold
+        assert marker.ttl < shard.ttl
 
 
 def test_a_move_warns_if_only_the_copy_expires(fs: AbstractFileSystem, once: Objects) -> None:

@@ -283,7 +283,7 @@ def test_pyarrow_writes_a_dataset_twice_and_reads_it(gateway: LocalGateway, buck
 
 def test_options_and_persist_travel_in_headers(cluster: LocalCluster, gateway: LocalGateway, bucket: str) -> None:
     wait, origin = {"x-quarry-wait-ms": "120000"}, cluster.origin_folder / bucket
-    options = {"x-quarry-upload": "manual", "x-quarry-copies": "1", "x-quarry-hold-ms": "3600000"}
+    options = {"x-quarry-upload": "manual", "x-quarry-copies": "1", "x-quarry-ttl-ms": "3600000"}
     shard = call(gateway, "PUT", f"/{bucket}/shard", options, b"123456789").headers
     assert [shard[f"x-quarry-{name}"] for name in ("upload-state", "copies", "checksum")] == ["manual", "1", "e3069283"]
     assert int(shard["x-quarry-hold-left-ms"]) > 0

@@ -106,7 +106,7 @@ def test_rclone_gets_an_md5_of_what_others_have_stored(gateway: LocalGateway, cl
 
     client.objects(bucket).put("native", b"data")
     assert (offered("native"), offered("native", {})) == (digest("md5", b"data"), None)
-    call(gateway, "PUT", f"/{bucket}/held", MANUAL | {"x-quarry-hold-ms": "1"}, b"data")
+    call(gateway, "PUT", f"/{bucket}/held", MANUAL | {"x-quarry-ttl-ms": "1"}, b"data")
     eventually(lambda: call(gateway, "HEAD", f"/{bucket}/held").headers["x-quarry-upload-state"] == "expired")
     assert call(gateway, "HEAD", f"/{bucket}/held").headers["etag"] != md5(b"data")
     assert call(gateway, "HEAD", f"/{bucket}/held", RCLONE).status == 404

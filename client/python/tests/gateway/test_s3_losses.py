@@ -40,7 +40,7 @@ def test_the_ttl_of_a_bucket_does_not_end_a_copy_before_its_upload(s3: Any, clie
     s3.put_object(**source, Body=data)
     s3.put_object(Bucket=target.name, Key="put", Body=data)
     s3.copy_object(Bucket=target.name, Key="copy", CopySource=source)
-    assert target.stat("put").hold <= 3600 < 29 * 86400 < target.stat("copy").hold
+    assert target.stat("put").ttl <= 3600 < 29 * 86400 < target.stat("copy").ttl
 
     upload = {"Bucket": target.name, "Key": "parts"}
     upload["UploadId"] = s3.create_multipart_upload(**upload)["UploadId"]

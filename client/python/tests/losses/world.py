@@ -200,7 +200,7 @@ class World:
                 path, is_on_disk = f"{place}/{stat.key}", False
                 with suppress(FileNotFoundError, NotADirectoryError, IsADirectoryError):
                     is_on_disk = Path(self.home(path)).read_bytes() == data
-                files[path] = File(data, stat.state, stat.hold is not None, is_on_disk)
+                files[path] = File(data, stat.state, stat.ttl is not None, is_on_disk)
         return files
 
 

@@ -13,7 +13,7 @@ use super::{
     host::LocalRails,
     table::{RailTable, ReadableRails, WorkingRails},
 };
-use crate::session::{Session, retry::Fault};
+use crate::session::Session;
 use parking_lot::{Mutex, MutexGuard};
 use quarry_fabric::{Provider, has_card};
 use quarry_proto::{rpc, v1};
@@ -280,12 +280,8 @@ impl Rails {
                 table.failed.iter().copied().filter(|rail| table.is_wanted(*rail)).collect()
             };
             let request = v1::DescribeFabricRequest { failed_rails };
-            let mut rails = match self.session.control.try_node(node, rpc::describe_fabric(&request), until).await {
-                Ok(reply) => reply.rails,
-                // An older node lacks this call, and has one rail.
-                Err(fault @ Fault::Refused(_)) if fault.retry_after().is_none() => Vec::new(),
-                Err(_) => return None,
-            };
+            let mut rails =
+                self.session.control.try_node(node, rpc::describe_fabric(&request), until).await.ok()?.rails;
             rails.truncate(RAILS_MAX);
             let mut routes = Vec::new();
             if !rails.is_empty() {

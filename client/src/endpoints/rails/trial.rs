@@ -1,7 +1,7 @@
 //! Tests one rail with endpoints of its own: whether it carries reads and writes, and how fast beside another rail.
 //!
 //! A wrong MTU or a bad cable often harms only one direction. Reads come from the first region, and are discarded. Writes
-//! go to memory that the node keeps for them; an older node has none.
+//! go to memory that the node keeps for them.
 //!
 //! `monitor.rs` and `survey.rs` run these probes. See `docs/internals/slow-nodes.md` for all rules about slow and
 //! failed nodes.

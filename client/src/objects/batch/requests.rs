@@ -9,10 +9,7 @@ use super::batcher::Batcher;
 use crate::{
     boxed,
     error::CallError,
-    objects::{
-        error::unimplemented,
-        requests::shards::{Lookup, Query, Shards},
-    },
+    objects::requests::shards::{Lookup, Query, Shards},
     session::request_ids::Duplicate,
     shared::Shared,
     write::page::slot_bytes,
@@ -57,12 +54,8 @@ impl Shards {
                 let items = items.map(|(index, item)| v1::OpenObjectRequest { request: id(index), ..item });
                 v1::OpenObjectsRequest { items: items.collect() }
             };
-            let call = this.control().command(
-                shard.0,
-                Duplicate::Harmless,
-                |id| rpc::open_objects(&make(id)).if_unknown(unimplemented),
-                deadline,
-            );
+            let call =
+                this.control().command(shard.0, Duplicate::Harmless, |id| rpc::open_objects(&make(id)), deadline);
             let replies = call.await.ok().map(|reply| reply.items).filter(|replies| replies.len() == items.len());
             replies.into_iter().flatten().map(|item| item.reply).collect()
         };
@@ -100,10 +93,7 @@ impl Shards {
         let this = self.clone();
         let send = move |items, deadline| async move {
             let request = v1::PublishObjectsRequest { items };
-            let reply = this
-                .control()
-                .call_leader(shard.0, rpc::publish_objects(&request).if_unknown(unimplemented), deadline)
-                .await;
+            let reply = this.control().call_leader(shard.0, rpc::publish_objects(&request), deadline).await;
             let replies = reply.ok().map(|reply| reply.items).filter(|replies| replies.len() == request.items.len());
             replies.into_iter().flatten().map(|item| item.reply).collect()
         };

@@ -17,7 +17,7 @@ pub struct Part {
     /// When it was recorded, by the shard leader's clock.
     pub modified: SystemTime,
     /// Identifies the attempt that wrote it. An attempt that repeats the bytes of the recorded one keeps this number.
-    /// `None` until the cluster's upgrade is finished.
+    /// `None` if the part was recorded before state version 10.
     pub attempt: Option<u32>,
 }
 

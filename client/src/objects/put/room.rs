@@ -1,22 +1,18 @@
 //! Shares the space in the journals among puts. `ObjectWriter` reserves a known length here and reports its progress. A
 //! put that the directory tells to give way is aborted, which frees its space for the others.
 //!
-//! The directory leader decides. A leader of an older release does not, and the put then proceeds without it.
+//! The directory leader decides.
 
 use super::page_writer::PageWriter;
 use crate::{
     error::{CallError, PutError, untrusted},
     limits::TimeLimit,
-    objects::error::{ObjectError, is_transient, is_unimplemented, unimplemented},
+    objects::error::{ObjectError, is_transient},
     session::control::DIRECTORY,
 };
 use quarry_proto::{
     rpc,
-    v1::{
-        self,
-        reserve_room_reply::{Outcome, Proceed},
-        reserve_room_request::Phase,
-    },
+    v1::{self, reserve_room_reply::Outcome, reserve_room_request::Phase},
 };
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
@@ -105,17 +101,8 @@ async fn send(
     let session = Some(pages.session.message(shards.shard_of(key)));
     let length = reserved.unwrap_or(0);
     let request = v1::ReserveRoomRequest { session, length, stored_bytes: pages.stored_bytes(), phase: phase.into() };
-    match Box::pin(shards.control().call_leader(
-        DIRECTORY,
-        rpc::reserve_room(&request).if_unknown(unimplemented),
-        deadline,
-    ))
-    .await
-    {
-        Ok(reply) => reply.outcome.ok_or_else(|| untrusted("the reply has no outcome")),
-        Err(CallError::Refused(refusal)) if is_unimplemented(&refusal) => Ok(Outcome::Proceed(Proceed {})),
-        Err(error) => Err(error),
-    }
+    let reply = Box::pin(shards.control().call_leader(DIRECTORY, rpc::reserve_room(&request), deadline)).await?;
+    reply.outcome.ok_or_else(|| untrusted("the reply has no outcome"))
 }
 
 fn no_space(resource: String) -> ObjectError {

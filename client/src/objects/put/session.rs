@@ -9,7 +9,6 @@ use crate::{
     limits::{TimeLimit, poll_pause},
     objects::{
         error::{ObjectError, OriginFailure, is_transient},
-        keys::is_key_refused,
         options::ObjectOptions,
         overwrite::mismatch,
         requests::shards::{Shards, key_bytes},
@@ -85,14 +84,13 @@ impl PutSession {
                     // The queue must not take a slow origin for a slow shard.
                     permit.restart_clock();
                 }
-                self.judge_open(permit.end(reply)?, options, outage)
+                self.judge_open(permit.end(reply)?, outage)
             };
             let error = match attempt.await {
                 Ok(Ok(())) => return Ok(()),
                 Ok(Err(error)) => error,
                 // At the deadline, report the previous reply: it names the cause, and the timeout does not.
                 Err(error) if is_transient(&error) => return Err(last.unwrap_or_else(|| not_opened(error))),
-                Err(error) if is_key_refused(&error) => return Err(ObjectError::ClusterTooOld),
                 Err(error) => return Err(error.into()),
             };
             if !error.is_retryable() || !self.pause(began, deadline).await {
@@ -104,17 +102,8 @@ impl PutSession {
 
     /// Interprets the reply to an open. The outer error is a malformed reply, and the inner one says why the put cannot
     /// begin.
-    fn judge_open(
-        &self,
-        reply: v1::OpenObjectReply,
-        options: &ObjectOptions,
-        outage: &Outage,
-    ) -> Result<Result<(), ObjectError>, CallError> {
+    fn judge_open(&self, reply: v1::OpenObjectReply, outage: &Outage) -> Result<Result<(), ObjectError>, CallError> {
         use open_object_reply::Outcome;
-        // A session that has opened without its options has no pages, and expires.
-        if options.needs_version_9() && !reply.knows_options {
-            return Ok(Err(ObjectError::ClusterTooOld));
-        }
         Ok(match reply.outcome.ok_or_else(|| untrusted("the reply has no outcome"))? {
             Outcome::TtlMs(_) => {
                 outage.record_open(Instant::now(), reply.unchecked);

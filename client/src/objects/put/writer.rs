@@ -197,8 +197,6 @@ impl ObjectWriter {
     /// Like [`finish`](Self::finish), and states the digests that the caller has computed of the written bytes. Quarry
     /// does not verify them. It returns them in [`ObjectStat::digests`].
     ///
-    /// A cluster whose upgrade is not finished stores the object without them, which the result shows.
-    ///
     /// # Errors
     /// As for [`finish`](Self::finish).
     pub async fn finish_with(self, digests: Digests) -> Result<ObjectStat, ObjectError> {

@@ -4,12 +4,7 @@ use crate::{
     boxed,
     error::{CallError, untrusted},
     limits::queues::Queues,
-    objects::{
-        batch::Batches,
-        error::{OriginFailure, unimplemented},
-        keys::is_key_refused,
-        types::Record,
-    },
+    objects::{batch::Batches, error::OriginFailure, types::Record},
     session::{Session, control::Control, request_ids::Duplicate},
 };
 use bytes::Bytes;
@@ -110,38 +105,18 @@ impl Shards {
         query: Query,
         deadline: Instant,
     ) -> Result<Vec<Lookup>, CallError> {
-        match self.look_up_among(shard, keys, |_| true, query, deadline).await {
-            // A leader of an older release accepts only a narrower set of keys, the portable ones.
-            Err(error) if is_key_refused(&error) => {
-                Box::pin(self.look_up_among(shard, keys, ObjectKey::is_portable, query, deadline)).await
-            }
-            result => result,
-        }
-    }
-
-    /// Sends only the keys that the shard `may_have`.
-    async fn look_up_among(
-        &self,
-        shard: ShardId,
-        keys: &[&ObjectKey],
-        may_have: fn(&ObjectKey) -> bool,
-        query: Query,
-        deadline: Instant,
-    ) -> Result<Vec<Lookup>, CallError> {
         let persist = matches!(query, Query::Persist | Query::Recheck);
         let call = if persist { rpc::persist_objects } else { rpc::stat_objects };
-        let sent: Vec<&ObjectKey> = keys.iter().copied().filter(|key| may_have(key)).collect();
         let recheck = query == Query::Recheck;
         let awaited = query == Query::Await;
-        let request = v1::ObjectKeys { recheck, awaited, ..self.keys(shard, &sent) };
+        let request = v1::ObjectKeys { recheck, awaited, ..self.keys(shard, keys) };
         let reply = self.control().call_leader(shard.0, call(&request), deadline).await?;
         self.control().record_reply(shard.0, reply.applied_ms, reply.changes);
-        if reply.items.len() != sent.len() {
-            return Err(untrusted(&format!("expected {} results, found {}", sent.len(), reply.items.len())));
+        if reply.items.len() != keys.len() {
+            return Err(untrusted(&format!("expected {} results, found {}", keys.len(), reply.items.len())));
         }
-        let mut items = reply.items.into_iter();
-        let decode = |key: &&ObjectKey| {
-            let info = if may_have(key) { items.next().and_then(|item| item.info) } else { None };
+        let decode = |(key, item): (&&ObjectKey, v1::stat_objects_reply::Item)| {
+            let info = item.info;
             let refusal = info.as_ref().and_then(|info| info.refusal.clone()).map(OriginFailure::from_message);
             let record = info.map(Record::decode).transpose()?;
             if record.as_ref().is_some_and(|record| record.key() != *key) {
@@ -149,7 +124,7 @@ impl Shards {
             }
             Ok(Lookup { record, mark: reply.mark, refusal })
         };
-        keys.iter().map(decode).collect()
+        keys.iter().zip(reply.items).map(decode).collect()
     }
 
     /// Lists the records of one shard. The flag is true if more follow.
@@ -208,8 +183,6 @@ impl Shards {
         let reply = self.routed(key, call).await?;
         match reply.mismatch {
             Some(mismatch) => Ok(Err(mismatch)),
-            // An older meta node ignores `only`. It has then seen no key, and deleted nothing.
-            None if only.is_some() && reply.items.is_empty() => Err(CallError::Refused(Box::new(unimplemented()))),
             None => Ok(Ok(deleted_versions(reply.items, 1)?.remove(0))),
         }
     }

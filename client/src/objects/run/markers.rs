@@ -7,11 +7,7 @@ use crate::{
     boxed,
     error::untrusted,
     limits::TimeLimit,
-    objects::{
-        Objects,
-        error::{ObjectError, unimplemented},
-        put::session::PutSession,
-    },
+    objects::{Objects, error::ObjectError, put::session::PutSession},
 };
 use quarry_proto::{objects, rpc, v1};
 use quarry_wire::{
@@ -49,11 +45,7 @@ pub(crate) async fn store(session: &PutSession, mut names: &[Named], limit: Time
         let call = |shard: ShardId| async move {
             let objects = batch.iter().map(Into::into).collect();
             let request = v1::NameObjectsRequest { session: Some(session.message(shard)), offset, objects };
-            session
-                .shards
-                .control()
-                .call_leader(shard.0, rpc::name_objects(&request).if_unknown(unimplemented), limit.step())
-                .await
+            session.shards.control().call_leader(shard.0, rpc::name_objects(&request), limit.step()).await
         };
         let reply = session.shards.routed(&session.key, call).await?;
         if let Some(key) = reply.expired {
@@ -80,10 +72,7 @@ pub(crate) async fn read(objects: &Objects, key: &ObjectKey) -> Result<Option<(V
         let offset = count(&names);
         let call = |shard: ShardId| async move {
             let request = v1::ListNamedRequest { marker: Some(shards.keys(shard, &[key])), offset };
-            shards
-                .control()
-                .call_leader(shard.0, rpc::list_named(&request).if_unknown(unimplemented), limit.step())
-                .await
+            shards.control().call_leader(shard.0, rpc::list_named(&request), limit.step()).await
         };
         let reply = shards.routed(key, call).await?;
         let version = reply.version.map(Version::try_from).transpose().map_err(|it| untrusted(&it.to_string()))?;

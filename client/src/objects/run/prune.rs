@@ -17,7 +17,7 @@ use crate::{
     boxed,
     objects::{
         Objects,
-        error::{ObjectError, unimplemented},
+        error::ObjectError,
         options::ObjectOptions,
         types::{Deletion, ObjectStat},
     },
@@ -292,13 +292,7 @@ impl<'a> Pruner<'a> {
             let namespace = shards.namespace.0;
             let prefix = format!("{folder}/").into();
             let request = v1::ListRequest { shard, namespace, prefix, seen: shards.seen(), ..Default::default() };
-            if shards
-                .control()
-                .call_leader(shard, rpc::count_puts(&request).if_unknown(unimplemented), limit.step())
-                .await?
-                .open
-                > 0
-            {
+            if shards.control().call_leader(shard, rpc::count_puts(&request), limit.step()).await?.open > 0 {
                 return Ok(true);
             }
         }

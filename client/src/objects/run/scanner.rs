@@ -203,8 +203,8 @@ impl RunScanner {
             Ok(Some((_, names))) => {
                 Ok(names.into_iter().map(|(key, version)| Part { version: Some(version), ..Part::any(key) }).collect())
             }
-            // An older cluster has no markers, and the read of a deleted object notices the delete.
-            Ok(None) | Err(ObjectError::Deleted { .. } | ObjectError::ClusterTooOld) => Ok(Vec::new()),
+            // The read of a deleted object notices the delete.
+            Ok(None) | Err(ObjectError::Deleted { .. }) => Ok(Vec::new()),
             Err(error) => Err(error),
         }
     }

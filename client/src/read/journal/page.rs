@@ -100,13 +100,16 @@ impl PageRead<'_> {
         if first.missing {
             return Err(CopyError::Missing { node: self.node });
         }
+        if self.range.is_some() && first.range_crc.is_none() {
+            return Err(self.corrupt("the holder sent no checksum of the range".to_owned()));
+        }
         let range = self.range.clone().zip(first.range_crc);
         self.check_signature(&first, range.clone()).await?;
         let whole = (self.page.content.payload_bytes, self.page.content.payload_crc);
         let (bytes, crc) = range.map_or(whole, |(range, crc)| (range.end - range.start, crc));
         let len = index(bytes);
         if let Some(staged) = &first.staged {
-            if !by_rdma || bytes != self.wanted_bytes() {
+            if !by_rdma {
                 return Ok(Staged::Failed);
             }
             // A dead fabric must leave the stream half of this holder's time.
@@ -115,13 +118,8 @@ impl PageRead<'_> {
             return Ok(self.staged.read(&read, partial, into).await);
         }
 
-        // An older holder ignores the range.
-        let kept = if first.range_crc.is_none() { self.range.clone() } else { None };
         match receiver.receive((first, stream), (len, crc), partial, into).await {
-            Ok(received) => Ok(received.map(|bytes| match kept {
-                Some(range) => bytes.slice(index(range.start)..index(range.end)),
-                None => bytes,
-            })),
+            Ok(received) => Ok(received),
             Err(StreamError::Broken(fault)) => Err(self.unreachable(&fault)),
             Err(StreamError::Corrupt(what)) => Err(self.corrupt(what)),
         }

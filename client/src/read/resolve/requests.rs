@@ -52,7 +52,7 @@ pub(crate) async fn probe(session: &Session, namespace: NamespaceId, keys: &[Key
 }
 
 /// Resolves `keys` at their shards. One result per key, in order.
-pub(crate) async fn all(
+async fn all(
     session: &Session,
     namespace: NamespaceId,
     keys: &[Key],

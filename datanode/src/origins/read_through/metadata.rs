@@ -21,8 +21,7 @@ const ENTRY_BYTES: u64 = 1 << 10;
 pub(crate) struct MissMark {
     pub(crate) shard: ShardId,
     pub(crate) deletes: Ordinal,
-    /// The leader's keyed hash of the other fields, which a caller cannot predict. 0 if the meta node or the client is
-    /// of an older release.
+    /// The leader's keyed hash of the other fields, which a caller cannot predict.
     pub(crate) tag: u64,
 }
 
@@ -57,10 +56,7 @@ impl<K: Ord> MetadataCache<K> {
         }
         self.0.remove(&key);
         if let Some(object) = object {
-            let texts = object.etag.len()
-                + object.content_type.len()
-                + object.version_id.as_deref().map_or(0, str::len)
-                + object.metadata.bytes();
+            let texts = object.etag.len() + object.content_type.len() + object.metadata.bytes();
             self.0.insert(key, (requested, object.clone(), origin_ms), ENTRY_BYTES + texts as u64);
             self.0.shrink_to(BYTES_MAX);
         }
@@ -83,7 +79,6 @@ mod tests {
     fn object(etag: &str) -> Stored {
         Stored {
             etag: etag.to_owned(),
-            version_id: None,
             length: 1,
             content_type: String::new(),
             uploaded_as: None,

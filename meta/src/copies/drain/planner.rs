@@ -17,7 +17,6 @@ use crate::{
         job::{CopyJob, JOB_TIMEOUT, NoSlab},
         moves::{copies_to_move, fetch_at, inherit_use, move_at},
     },
-    datanodes::liveness::JournalReport,
     lending, metrics,
     replica::hosted::PROPOSAL_TIMEOUT,
     shard::drains::Blocked,
@@ -226,9 +225,6 @@ impl DrainPlanner {
         limits.job_bytes = pass.window.job_bytes();
         limits.failing = self.context.unusable_nodes();
         limits.failing.extend(self.node_jobs.paused(Instant::now()));
-        // A node that reports no journal runs an older build, which cannot copy between nodes either.
-        limits.incapable = self.context.groups.data_nodes();
-        limits.incapable.retain(|node| self.context.liveness.journal_report(*node) == JournalReport::Absent);
         limits.draining_extents = shard.reclaim.draining();
         limits.incoming = (*self.context.groups.lendable()).clone();
         if !pass.has_given_up_on_donors {
@@ -384,7 +380,6 @@ fn describe(obstacle: Obstacle) -> Blocked {
         Obstacle::NoTarget => "no other serving data node can hold them".to_owned(),
         Obstacle::NoRoom => "the other data nodes are full, and may not evict for them".to_owned(),
         Obstacle::Failing(node) => format!("{node} is silent, or cannot fetch from the draining node"),
-        Obstacle::Incapable(node) => format!("the build of {node} cannot send copies"),
     };
     Blocked { why, is_transient: matches!(obstacle, Obstacle::Failing(_)) }
 }

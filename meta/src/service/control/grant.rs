@@ -1,9 +1,8 @@
-//! `Grant`, `GrantWith` and `GrantPages`: allocate a slab, and start lending, eviction or compaction if there is no
-//! room for it.
+//! `GrantWith` and `GrantPages`: allocate a slab, and start lending, eviction or compaction if there is no room for it.
 //!
-//! Writers call them on a shard's leader. The last two are for durable values and for the pages of objects. Their
-//! `Terms` are a put's options, and their holders also need journal space. A *terminal* shortage is one that waiting
-//! cannot end, so the client does not retry.
+//! Writers call them on a shard's leader, for values and for the pages of objects. `Terms` are the options of a durable
+//! put, whose holders also need journal space. A *terminal* shortage is one that waiting cannot end, so the client does
+//! not retry.
 
 use crate::{
     calls::refusals::{self, unexpected_outcome},

@@ -1,4 +1,4 @@
-//! Answers `Lookup`, `LookupShards` and `KeepPins` on a shard's leader. The block client makes these calls to find
+//! Answers `LookupShards` and `KeepPins` on a shard's leader. The block client makes these calls to find
 //! which blocks of a prompt the cache has, and to keep the hits in memory until the engine has loaded them.
 //!
 //! A lookup has four steps:
@@ -9,8 +9,7 @@
 //! 3. It pins the hits by a log entry. If a value has left its slot before that entry, it finds and pins it again.
 //! 4. It leases the block manifests.
 //!
-//! If the client allows it, the leader leases all hits instead, and `runs.rs` replaces steps 2 to 4 by one pass. A client
-//! of release 0.3.0 accepts no runs. Its lookup skips step 3, and step 4 leases all hits and adds their parts.
+//! If the client allows it, the leader leases all hits instead, and `runs.rs` replaces steps 2 to 4 by one pass.
 //!
 //! Step 2 could read a deposed leader's state, so the leader confirms afterwards that it led in that term. The entry of
 //! step 3 proves that. Otherwise step 4 confirms it as `Resolve` does, so that a miss writes no entry.
@@ -18,7 +17,6 @@
 //! `lookup.rs` and `late_pin.rs` in `tests/models/src` model this protocol.
 
 use super::{
-    parts,
     resolve::{add_directory_changes, build_reply, readable},
     runs::{Packed, RunSearch},
 };
@@ -29,6 +27,7 @@ use crate::{
     replica::grants::REPLANS_MAX,
     service::{
         messages::millis_u32,
+        previous_release,
         validate::{check_namespace, keys_of_shard, pin_duration},
     },
     shard::{
@@ -50,7 +49,6 @@ use quarry_wire::{
     key::Key,
     limits::{COMMAND_BYTES_MAX, KEYS_PER_CALL_MAX, LEASE_MAX, PINS_PER_CALL_MAX},
     manifest::GroupTag,
-    units::LogTime,
 };
 use std::{iter, mem, num::NonZeroUsize, time::Duration};
 use tokio::time::Instant;
@@ -86,15 +84,6 @@ struct Lookup<'a> {
     keys: Vec<Key>,
     owner: WriterId,
     deadline: Instant,
-}
-
-/// How to find the parts of the manifests that a lookup leases.
-#[derive(Clone, Copy)]
-struct PartSearch {
-    /// The block group, which is needed to derive a manifest without reading it.
-    group: Option<GroupTag>,
-    /// The time at which the last part counts as used.
-    used: LogTime,
 }
 
 /// The result of pinning the hits of one lookup. The default means that nothing was proposed.
@@ -140,12 +129,13 @@ pub(crate) async fn lookup_shards(
 }
 
 /// Runs the lookup of one shard.
-pub(crate) async fn lookup(
+async fn lookup(
     groups: &Groups,
     request: v1::LookupRequest,
     confirmation: Confirmation,
     deadline: Instant,
 ) -> Result<v1::LookupReply, Refusal> {
+    previous_release::check_lookup(&request)?;
     let shard = groups.shard(ShardId(request.shard))?;
     let term = shard.hosted.leads()?;
     let namespace = NamespaceId(request.namespace);
@@ -182,17 +172,17 @@ pub(crate) async fn lookup(
     let used = shard.hosted.log_now()?.after(Duration::from_millis(following_keys.into()));
     // The client releases a pin right after its block load, so a pin frees memory sooner than a lease. The leader
     // therefore pins while writers or loads from disk need memory.
-    let hits_leased = request.lease_hits && disk_wait == DiskWait::None && !shard.eviction.writers_wait();
-    // A part has a key of its own, which may hash to any shard. Only a sole shard is sure to know all parts.
-    let has_all_parts = groups.shards.len() == 1;
+    let may_lease = request.lease_hits && disk_wait == DiskWait::None && !shard.eviction.writers_wait();
     let wanted_lease = Duration::from_millis(request.lease_ms.into());
-    if hits_leased && request.accepts_runs && !wanted_lease.is_zero() {
+    if may_lease && !wanted_lease.is_zero() {
+        // A part has a key of its own, which may hash to any shard. Only a sole shard is sure to know all parts.
+        let has_all_parts = groups.shards.len() == 1;
         let manifest_bytes = request.manifest_bytes;
         let search = RunSearch { namespace, keys: &lookup.keys, manifest_bytes, group, has_all_parts, used };
         let (runs, mut leased) = lookup.lease_runs(&search, wanted_lease, confirmation).await?;
         add_directory_changes(groups, &mut leased, request.seen);
         record_metrics(shard, namespace, request.tally, false);
-        return Ok(v1::LookupReply { hits_leased, runs, leased: Some(leased), ..Default::default() });
+        return Ok(v1::LookupReply { runs, leased: Some(leased), ..Default::default() });
     }
 
     let Hits { manifests, blocks } = lookup.find(request.manifest_bytes);
@@ -200,12 +190,8 @@ pub(crate) async fn lookup(
     // Manifests count as used later still: they are tiny, and the loss of one would waste all its parts.
     shard.leases.touch_in_order(&slabs_of(&manifests), used.after(LEASE_MAX));
 
-    let finds_parts = hits_leased && !manifests.is_empty() && has_all_parts;
-    let search = if finds_parts { Some(PartSearch { group, used }) } else { None };
     let (to_lease, pinned) = match pin_for {
-        Some(duration) if !hits_leased && !blocks.is_empty() => {
-            (manifests, Box::pin(lookup.pin(blocks, duration, release)).await?)
-        }
+        Some(duration) if !blocks.is_empty() => (manifests, Box::pin(lookup.pin(blocks, duration, release)).await?),
         _ => ([manifests, blocks].concat(), Pinned::default()),
     };
     let lease = if to_lease.is_empty() { Duration::ZERO } else { wanted_lease };
@@ -213,10 +199,10 @@ pub(crate) async fn lookup(
         // The entry has confirmed the leadership, and no value needs a lease.
         v1::ResolveReply::default()
     } else {
-        lookup.lease(&to_lease, search, lease, confirmation).await?
+        lookup.lease(&to_lease, lease, confirmation).await?
     };
     add_directory_changes(groups, &mut leased, request.seen);
-    let mut reply = v1::LookupReply { hits_leased, ..lookup.reply(pinned, leased) };
+    let mut reply = lookup.reply(pinned, leased);
     if let Some(pinned) = &mut reply.pinned {
         pinned.lease_ms = request.pin_ms;
     }
@@ -288,11 +274,10 @@ impl Lookup<'_> {
     }
 
     /// Confirms the leadership, and describes `hits` under a lease of up to `wanted`. If `wanted` is zero, it only
-    /// confirms. With `search`, the parts of the manifests follow the requested keys in the reply.
+    /// confirms.
     async fn lease(
         &self,
         hits: &[Hit],
-        search: Option<PartSearch>,
         wanted: Duration,
         confirmation: Confirmation,
     ) -> Result<v1::ResolveReply, Refusal> {
@@ -305,17 +290,10 @@ impl Lookup<'_> {
                     values[hit.key_index] = readable(state, namespace, &keys[hit.key_index]);
                 }
             }
-            if let Some(PartSearch { group, used }) = search {
-                let parts = parts::of_heads(state, namespace, &values, group);
-                let copies = parts.iter().flatten().filter_map(|part| part.copies.first());
-                shard.leases.touch_in_order(&Vec::from_iter(copies.map(|copy| copy.grant.sequence)), used);
-                values.extend(parts);
-            }
             build_reply(state, &shard.trees, values, Some((&shard.eviction.leased_values, now)))
         };
         let (reply, lease) = read_leases::read_leased(shard, wanted, confirmation, self.deadline, read).await?;
         self.check_term()?;
-        self.count_added_parts(reply.items.iter().skip(keys.len()).filter(|part| part.found).count());
         Ok(v1::ResolveReply { lease_ms: millis_u32(lease), ..reply })
     }
 

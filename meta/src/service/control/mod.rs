@@ -7,7 +7,7 @@
 //! | `namespaces` | creating namespaces |
 //! | `grant`, `publish`, `seal` | the steps of a write |
 //! | `resolve`, `pins` | descriptors under a lease or a pin |
-//! | `lookup`, `runs`, `parts` | finding the blocks of a prompt |
+//! | `lookup`, `runs` | finding the blocks of a prompt |
 //! | `probe` | `Exists` and `List` |
 //! | `delete` | deleting values |
 //! | `paths` | the clients' reports of failed paths |
@@ -15,9 +15,8 @@
 mod delete;
 mod describe;
 pub(crate) mod grant;
-mod lookup;
+pub(super) mod lookup;
 pub(crate) mod namespaces;
-mod parts;
 mod paths;
 pub(crate) mod pins;
 pub(crate) mod probe;

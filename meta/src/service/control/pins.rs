@@ -1,7 +1,7 @@
-//! `Pin`, `RenewPin` and `ReleasePin`: keep values in place during long reads.
+//! `Pin`: keeps values in place during long reads. `KeepPins`, in `lookup.rs`, renews and releases pins.
 //!
 //! The reply describes the values as `Resolve` does. It may be built from a later state, because pinned values do not
-//! move. Request IDs make pins and renewals idempotent; a release needs none, because pin ids are never reused.
+//! move. A request ID makes the call idempotent.
 //!
 //! A call whose keys are all absent writes no entry.
 //!
@@ -22,15 +22,10 @@ use crate::{
 use quarry_meta_state::{
     Shard,
     shard::{
-        PinMiss, PinRefusal, PinRequest, PinTerm, Pinned, RenewRefusal, Resolved, ShardCommand, ShardOutcome,
-        durable::Availability,
+        PinMiss, PinRefusal, PinRequest, PinTerm, Pinned, Resolved, ShardCommand, ShardOutcome, durable::Availability,
     },
 };
-use quarry_proto::{
-    convert::{self, required},
-    refusal::Refusal,
-    v1,
-};
+use quarry_proto::{convert, refusal::Refusal, v1};
 use quarry_wire::{
     ids::{NamespaceId, PinId, ShardId},
     key::Key,
@@ -197,48 +192,6 @@ fn in_order(
     keys.iter().zip(&pinned.keys).map(value).collect()
 }
 
-pub(crate) async fn renew(
-    groups: &Groups,
-    request: v1::RenewPinRequest,
-    deadline: Instant,
-) -> Result<v1::RenewPinReply, Refusal> {
-    let shard = groups.shard(ShardId(request.shard))?;
-    shard.hosted.leads()?;
-    let owner = convert::writer_id(&request.owner)?;
-    let pin: PinId = required("pin", request.pin)?.into();
-    let duration = Duration::from_millis(request.duration_ms.into());
-    if let Some(namespace) = shard.hosted.read(|state| state.namespace_of_pin(pin)) {
-        shard.admission.admit(namespace, Growth::Outcome { keys: 0 }, deadline).await?;
-    }
-    let command = ShardCommand::Renew { request: request_id(request.request, 0)?, owner, pin, duration };
-    let done = shard.hosted.propose(command, deadline).await?;
-    match done.outcome {
-        ShardOutcome::Renew(Ok(term)) => Ok(v1::RenewPinReply {
-            duration_ms: millis_u32(term.duration),
-            until_ms: term.until.0,
-            applied_ms: done.at.0,
-        }),
-        ShardOutcome::Renew(Err(refusal)) => Err(renew_refused(refusal, done.at)),
-        other => Err(unexpected_outcome(&other)),
-    }
-}
-
-pub(crate) async fn release(
-    groups: &Groups,
-    request: v1::ReleasePinRequest,
-    deadline: Instant,
-) -> Result<v1::ReleasePinReply, Refusal> {
-    let shard = groups.shard(ShardId(request.shard))?;
-    shard.hosted.leads()?;
-    let owner = convert::writer_id(&request.owner)?;
-    let pin = required("pin", request.pin)?.into();
-    let done = shard.hosted.propose(ShardCommand::Release { owner, pin }, deadline).await?;
-    match done.outcome {
-        ShardOutcome::Release { held } => Ok(v1::ReleasePinReply { held, applied_ms: done.at.0 }),
-        other => Err(unexpected_outcome(&other)),
-    }
-}
-
 fn unknown(pin: PinId) -> Refusal {
     Refusal::UnknownPin(v1::UnknownPin { pin: Some(pin.into()) })
 }
@@ -263,13 +216,5 @@ fn pin_refused(refusal: PinRefusal, at: LogTime) -> Refusal {
         PinRefusal::Keys { most, found } => Refusal::malformed("keys", format_args!("1 to {most} keys"), found),
         PinRefusal::OwnersPins { limit, retry_after } => too_many("pins of one client in a shard", limit, retry_after),
         PinRefusal::ShardsPins { limit, retry_after } => too_many("pins of a shard", limit, retry_after),
-    }
-}
-
-fn renew_refused(refusal: RenewRefusal, at: LogTime) -> Refusal {
-    match refusal {
-        RenewRefusal::Request(refusal) => request_refused(refusal, at),
-        RenewRefusal::Duration { most, found } => duration_refused(most, found),
-        RenewRefusal::UnknownPin { pin } => unknown(pin),
     }
 }

@@ -20,7 +20,8 @@ use crate::{
     service::{
         messages,
         messages::millis_u32,
-        validate::{check_part_tables, check_readable, keys_of_shard},
+        previous_release,
+        validate::{check_readable, keys_of_shard},
     },
     shard::{
         HostedShard,
@@ -88,9 +89,7 @@ pub(crate) async fn resolve(
     if reply.items.iter().all(|item| !item.found) {
         // Any hit proves that the namespace exists, so only a complete miss needs this check.
         groups.directory.read(|directory| check_readable(directory, namespace, &keys))?;
-        // An older client asks for the pages of a multipart object under the wrong keys. It is told to upgrade, because
-        // it would take the miss for a loss.
-        check_part_tables(&shard.hosted, namespace, &keys)?;
+        previous_release::check_page_keys(&shard.hosted, namespace, &keys)?;
     }
     if !request.stale && request.lease_ms > 0 {
         shard.count_lookup(namespace, &reply);

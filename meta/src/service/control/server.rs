@@ -4,10 +4,7 @@
 //! caller's identity.
 
 use super::{
-    delete::delete,
-    describe::describe,
-    grant::{Allocator, Contents},
-    lookup, namespaces, paths, pins, probe, publish, resolve,
+    delete::delete, describe::describe, grant::Allocator, lookup, namespaces, paths, pins, probe, publish, resolve,
     seal::seal,
 };
 use crate::{
@@ -15,9 +12,9 @@ use crate::{
     config::{MetaConfig, ReadsConfig},
     datanodes::liveness::NodeLiveness,
     groups::Groups,
+    service::previous_release,
     shard::suspend::SuspendWatch,
 };
-use quarry_meta_state::shard::durable::Terms;
 use quarry_proto::{
     confirmation::{Confirmation, is_majority_demanded},
     convert,
@@ -78,12 +75,7 @@ impl Control for ControlService {
     async fn grant(&self, request: Request<v1::GrantRequest>) -> Result<Response<v1::GrantReply>, Status> {
         let deadline = self.gate.deadline(&request);
         let caller = Caller::of(request.extensions());
-        self.gate
-            .call(async {
-                caller.is_writer(convert::writer_id(&request.get_ref().writer)?, "Grant")?;
-                self.allocator.grant(request.into_inner(), Terms::default(), Contents::Values, deadline).await
-            })
-            .await
+        self.gate.call(previous_release::grant(&self.allocator, request.into_inner(), caller, deadline)).await
     }
 
     async fn publish(&self, request: Request<v1::PublishRequest>) -> Result<Response<v1::PublishReply>, Status> {
@@ -127,12 +119,7 @@ impl Control for ControlService {
     async fn renew_pin(&self, request: Request<v1::RenewPinRequest>) -> Result<Response<v1::RenewPinReply>, Status> {
         let deadline = self.gate.deadline(&request);
         let caller = Caller::of(request.extensions());
-        self.gate
-            .call(async {
-                caller.is_writer(convert::writer_id(&request.get_ref().owner)?, "RenewPin")?;
-                pins::renew(&self.groups, request.into_inner(), deadline).await
-            })
-            .await
+        self.gate.call(previous_release::renew_pin(&self.groups, request.into_inner(), caller, deadline)).await
     }
 
     async fn release_pin(
@@ -141,12 +128,7 @@ impl Control for ControlService {
     ) -> Result<Response<v1::ReleasePinReply>, Status> {
         let deadline = self.gate.deadline(&request);
         let caller = Caller::of(request.extensions());
-        self.gate
-            .call(async {
-                caller.is_writer(convert::writer_id(&request.get_ref().owner)?, "ReleasePin")?;
-                pins::release(&self.groups, request.into_inner(), deadline).await
-            })
-            .await
+        self.gate.call(previous_release::release_pin(&self.groups, request.into_inner(), caller, deadline)).await
     }
 
     async fn lookup(&self, request: Request<v1::LookupRequest>) -> Result<Response<v1::LookupReply>, Status> {
@@ -154,10 +136,7 @@ impl Control for ControlService {
         let caller = Caller::of(request.extensions());
         let confirmation = self.suspend.confirmation(Confirmation::of(request.metadata()));
         self.gate
-            .call(async {
-                caller.is_writer(convert::writer_id(&request.get_ref().owner)?, "Lookup")?;
-                lookup::lookup(&self.groups, request.into_inner(), confirmation, deadline).await
-            })
+            .call(previous_release::lookup(&self.groups, request.into_inner(), caller, confirmation, deadline))
             .await
     }
 

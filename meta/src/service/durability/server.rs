@@ -15,8 +15,8 @@ use crate::{
             grant::{Allocator, Contents},
             probe::at_one_index,
         },
-        messages,
-        validate::{check_part_tables, check_readable, keys_of_shard, terms},
+        messages, previous_release,
+        validate::{check_readable, keys_of_shard, terms},
     },
 };
 use quarry_meta_state::{
@@ -76,7 +76,7 @@ impl DurabilityService {
         if found.iter().all(Option::is_none) {
             // Any hit proves that the namespace exists, so only a complete miss needs this check.
             groups.directory.read(|directory| check_readable(directory, namespace, &keys))?;
-            check_part_tables(&shard.hosted, namespace, &keys)?;
+            previous_release::check_page_keys(&shard.hosted, namespace, &keys)?;
         }
         let now = shard.hosted.log_now()?;
         let item = |(key, found): (&Key, Option<Located>)| match found {

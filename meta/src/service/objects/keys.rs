@@ -1,7 +1,6 @@
-//! Checks of unusual object keys, for the handlers of puts, deletes and listings.
+//! Checks of unusual object keys, for the handlers of puts and listings.
 //!
-//! A key is *portable* if every kind of origin can hold it. A *folder* key ends with a slash and names an empty object.
-//! Folder keys and other unportable keys need state version 10, and older clients must not meet them in a listing.
+//! A *folder* key ends with a slash and names an empty object. Listings have such keys only on request.
 
 use quarry_meta_state::shard::objects::ObjectTerms;
 use quarry_proto::{refusal::Refusal, v1};
@@ -31,5 +30,5 @@ pub(super) fn folder_with_bytes() -> Refusal {
 
 /// Whether the caller of a listing has asked for such a key.
 pub(super) fn is_listed(key: &ObjectKey, request: &v1::ListRequest) -> bool {
-    if key.is_folder() { request.folders } else { request.all_keys || key.is_portable() }
+    request.folders || !key.is_folder()
 }

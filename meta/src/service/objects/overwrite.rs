@@ -31,9 +31,7 @@ pub(super) fn requested(request: &v1::OpenObjectRequest, overwrites: bool) -> Re
         }
         Some(Asked::IfVersion(version)) => Condition::Version(version.clone().try_into()?),
         Some(Asked::IfAbsent(true)) => Condition::Absent,
-        Some(Asked::IfAbsent(false)) => Condition::Any,
-        // An older client relies on the refusal of an existing key.
-        None => return Ok(None),
+        Some(Asked::IfAbsent(false)) | None => Condition::Any,
     };
     Ok(overwrites.then_some(Overwrite { condition, in_origin: None }))
 }

@@ -5,7 +5,7 @@ use super::{ObjectsService, keys::is_listed, mark::miss_mark, overwrite, refused
 use crate::{
     calls::refusals::{self, unexpected_outcome},
     service::{
-        messages,
+        messages, previous_release,
         validate::{list_bounds, request_id},
     },
     shard::{HostedShard, objects::ObjectWork},
@@ -168,6 +168,7 @@ impl ObjectsService {
     ) -> Result<v1::ListObjectsReply, Refusal> {
         let namespace = NamespaceId(request.namespace);
         let (after, limit) = list_bounds(&request)?;
+        previous_release::check_listing(&request)?;
         let (shard, _) = self.enter(request.shard, namespace, request.seen, deadline).await?;
         let read = |state: &Shard, now| {
             let found = state.list_objects(namespace, &request.prefix, after.as_ref());

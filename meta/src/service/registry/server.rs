@@ -20,6 +20,7 @@ use crate::{
         liveness::NodeLiveness,
     },
     groups::Groups,
+    service::previous_release,
     service::validate::{forgotten, node_refused},
 };
 use quarry_meta_state::directory::{DirectoryCommand, DirectoryOutcome, Labels, regions::RegionRefusal};
@@ -37,7 +38,7 @@ use quarry_wire::{
     limits::{REGION_BYTES_MAX, REGION_BYTES_MIN},
     signed::Signed,
 };
-use std::{num::NonZeroU64, sync::Arc};
+use std::sync::Arc;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
@@ -89,11 +90,12 @@ impl RegistryService {
         let node = region.node;
         let index = region.index;
         let bytes = request.length;
+        previous_release::check_registration(&request)?;
         if request.starting {
             let starts = &self.liveness.refused_starts;
             self.groups.directory.read(|directory| starts.record(directory, node, &request.address, Instant::now()));
         }
-        let applicant = Applicant { node, address: &request.address, instance: NonZeroU64::new(request.instance) };
+        let applicant = Applicant { node, address: &request.address, instance: request.instance };
         let _exclusive = self
             .registrations
             .admit(&applicant, &self.groups.directory, &self.liveness, &self.config.trust, deadline)

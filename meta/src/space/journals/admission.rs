@@ -148,7 +148,6 @@ pub(crate) fn unuploaded_share(status: &v1::JournalStatus, percent: u8) -> u64 {
 fn reason(node: NodeId, report: &JournalReport) -> String {
     match report {
         JournalReport::Pending => format!("{node} has not reported its journal yet"),
-        JournalReport::Absent => format!("{node} runs a build without a journal, upgrade it"),
         JournalReport::Status(status) if status.state() == State::Failed => {
             format!("the journal of {node} has failed, check its disk and restart it: {:.200}", status.fault)
         }
@@ -190,7 +189,7 @@ mod tests {
     #[test]
     fn slow_and_nearly_full_journals_are_used_only_if_the_others_are_too_few() {
         let (slow, failed) = (journal(State::Slow, 90_000, 0), journal(State::Failed, 90_000, 0));
-        let all = candidates([free(90_000), free(80_000), free(1_600), slow, failed, free(99), JournalReport::Absent]);
+        let all = candidates([free(90_000), free(80_000), free(1_600), slow, failed, free(99), JournalReport::Pending]);
         let best = |count, avoid| all.best(count, SlotCount(64), &nodes(avoid));
         let admission = |ids, slots| Admission { nodes: nodes(ids), slots: SlotCount(slots) };
         assert_eq!(best(1, &[]), admission(&[1, 2], 64));
@@ -231,7 +230,6 @@ mod tests {
             (free(99), &[2], false, "is full"),
             (journal(State::Writable, 0, 100), &[], false, "is full"),
             (journal(State::Failed, 500, 100), &[2], true, "EIO"),
-            (JournalReport::Absent, &[2], true, "upgrade it"),
         ] {
             let refusal = refusal(second, uncertain);
             assert_eq!(refusal.resource(), JOURNALS);

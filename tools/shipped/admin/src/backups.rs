@@ -30,7 +30,7 @@ use quarry_trust::{Expect, Trust};
 use quarry_wire::{ids::ClusterUuid, signed::PublicKey};
 use std::{collections::BTreeSet, path::Path, time::Duration};
 use tokio::time::{Instant, sleep, timeout};
-use tonic::{Code, Streaming};
+use tonic::Streaming;
 
 /// Timeout for each part of a state, including the first.
 const PART_DEADLINE: Duration = Duration::from_secs(60);
@@ -176,8 +176,6 @@ async fn ask_for_key(
                     return Ok(key);
                 }
             }
-            // A node of an older release does not know the call, and is plain.
-            Err(CallError::Failed { code: Code::Unimplemented, .. }) => {}
             Err(error) => unasked.push((address.clone(), error)),
         }
     }

@@ -1,11 +1,7 @@
 //! Makes the calls of `raft-admin node` and `raft-admin orphan` about durable values and drains. All are idempotent,
 //! and all but the read of a page go to the leader of one group.
 
-use crate::{
-    CallError,
-    members::{call_leader, lacks_call},
-    with_channel,
-};
+use crate::{CallError, members::call_leader, with_channel};
 use quarry_cluster::{DIRECTORY, LeaderSearch, Leaders, with_timeout};
 use quarry_proto::{
     protocol::Announce,
@@ -42,21 +38,15 @@ impl Durability {
         self.call(shard, rpc::evacuate(&v1::EvacuateRequest { shard, node })).await
     }
 
-    /// How far `shard` has moved its `cache` values off `node`. Returns `None` if no leader replied and a meta node runs
-    /// a build without this call.
+    /// How far `shard` has moved its `cache` values off `node`.
     ///
     /// # Errors
     /// [`CallError`].
-    pub async fn drain_progress(&self, shard: u32, node: u64) -> Result<Option<v1::DrainProgressReply>, CallError> {
-        let call = rpc::drain_progress(&v1::DrainProgressRequest { shard, node, move_disk: false });
-        match self.call(shard, call.if_unknown(lacks_call)).await {
-            Err(error) if error.refusal() == Some(&lacks_call()) => Ok(None),
-            result => result.map(Some),
-        }
+    pub async fn drain_progress(&self, shard: u32, node: u64) -> Result<v1::DrainProgressReply, CallError> {
+        self.call(shard, rpc::drain_progress(&v1::DrainProgressRequest { shard, node, move_disk: false })).await
     }
 
-    /// Has `shard` go on moving values off the disk tier of `node`. Returns `None` if the cluster's state version is
-    /// below 11, which introduced these moves.
+    /// Has `shard` go on moving values off the disk tier of `node`. Returns `None` if its leader has not started.
     ///
     /// # Errors
     /// [`CallError`].

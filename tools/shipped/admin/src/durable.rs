@@ -24,7 +24,7 @@ pub struct DurableShard<'a> {
 }
 
 impl<'a> DurableShard<'a> {
-    /// The shards that can hold durable values, in order. Older meta nodes and cache-only clusters report none.
+    /// The shards that can hold durable values, in order. Cache-only clusters report none.
     pub fn all(replies: impl IntoIterator<Item = &'a v1::StatusReply>) -> Vec<Self> {
         let rows = replies.into_iter().flat_map(|reply| reply.durable.iter().map(move |status| Self { status, reply }));
         let mut rows: Vec<Self> = rows.collect();

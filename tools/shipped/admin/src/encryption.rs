@@ -14,7 +14,6 @@ use quarry_tools_common::{machine::size, member::Member, output::table};
 use quarry_trust::{Expect, Trust};
 use serde_json::{Value, json};
 use std::{collections::BTreeMap, fmt, time::Duration};
-use tonic::Code;
 
 /// A meta node or a data node.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -86,8 +85,6 @@ pub enum State {
     Stalled,
     /// The node has no master key.
     Plain,
-    /// The node's release has no encryption.
-    OlderRelease,
     /// The call failed.
     Unknown,
 }
@@ -101,7 +98,6 @@ impl State {
             Self::Rewriting => "rewriting",
             Self::Stalled => "stalled",
             Self::Plain => "plain",
-            Self::OlderRelease => "older-release",
             Self::Unknown => "unknown",
         }
     }
@@ -161,7 +157,6 @@ impl Report {
     #[must_use]
     pub fn state(&self) -> State {
         match &self.answer {
-            Err(CallError::Failed { code: Code::Unimplemented, .. }) => State::OlderRelease,
             Err(_) => State::Unknown,
             Ok(reply) if reply.data_keys.is_empty() => State::Plain,
             Ok(reply) if !reply.stalled.is_empty() => State::Stalled,
@@ -176,7 +171,6 @@ impl Report {
         let node = &self.node;
         Some(match (self.state(), &self.answer) {
             (State::Encrypted, _) => return None,
-            (State::OlderRelease, _) => format!("{node} runs an older release, which cannot encrypt"),
             (_, Err(error)) => match failed_rotation(error) {
                 Some(it) => format!("{node} keeps its {}: {}", it.field, it.found),
                 None => format!("{node}: {error}"),
@@ -283,7 +277,7 @@ pub(super) fn warnings(reports: &[Report]) -> Vec<String> {
     let warning = |report: &Report| match report.state() {
         State::Stalled => report.problem(),
         State::Rewriting if report.keys().is_some_and(|(reply, _)| reply.plain_bytes == 0) => None,
-        State::Rewriting | State::Plain | State::OlderRelease => {
+        State::Rewriting | State::Plain => {
             report.problem().map(|problem| format!("the cluster is only partly encrypted: {problem}"))
         }
         State::Encrypted | State::Unknown => None,
@@ -308,14 +302,12 @@ mod tests {
 
     #[test]
     fn a_node_counts_as_encrypted_only_with_one_key_and_no_plain_byte() {
-        let older = CallError::Failed { address: "d:1".into(), code: Code::Unimplemented, why: String::new() };
         for (report, state, is_warning) in [
             (usage(&[9], 0, ""), State::Encrypted, false),
             (usage(&[0, 9], 0, ""), State::Rewriting, false),
             (usage(&[9], 1, ""), State::Rewriting, true),
             (usage(&[4, 9], 0, "the disk failed"), State::Stalled, true),
             (usage(&[], 0, ""), State::Plain, true),
-            (report(Err(older)), State::OlderRelease, true),
             (report(Err(gone().unwrap_err())), State::Unknown, false),
         ] {
             assert_eq!((report.state(), report.problem().is_none()), (state, state == State::Encrypted));

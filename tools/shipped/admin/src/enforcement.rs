@@ -21,8 +21,6 @@ const SERIALS_SHOWN_MAX: usize = 8;
 pub enum Gap {
     /// The node asks for no credentials.
     TlsIsOff,
-    /// The node's build cannot refuse revoked credentials.
-    OlderRelease,
     /// The node's own credentials are revoked. The other nodes refuse it, so it receives no further list.
     IsRevoked,
     /// The node still accepts the credentials with these serials.
@@ -39,11 +37,10 @@ impl Gap {
         }
         let Some(status) = status else { return Some(Self::TlsIsOff) };
         // `status.revoked` has the serials that the node refuses, and `status.serials` those of its own credentials.
-        let Some(refused) = &status.revoked else { return Some(Self::OlderRelease) };
         if status.serials.iter().any(|serial| revoked.contains(serial)) {
             return Some(Self::IsRevoked);
         }
-        let refused = refused.serials.iter().copied().collect();
+        let refused = status.revoked.iter().flat_map(|list| &list.serials).copied().collect();
         let accepted: Vec<u64> = revoked.difference(&refused).copied().collect();
         (!accepted.is_empty()).then_some(Self::Accepts(accepted))
     }
@@ -54,7 +51,6 @@ impl fmt::Display for Gap {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::TlsIsOff => f.write_str("runs without TLS, so it accepts every caller"),
-            Self::OlderRelease => f.write_str("runs an older release, which accepts revoked credentials: update it"),
             Self::IsRevoked => {
                 f.write_str("has revoked credentials: install new ones from quarry keys node, or remove the node")
             }
@@ -154,7 +150,7 @@ mod tests {
         let revoked = BTreeSet::from([7, 8]);
         assert_eq!(Gap::of(Some(&status(Some(&[7, 8, 9]))), &revoked), None);
         assert_eq!(Gap::of(Some(&status(Some(&[7, 9]))), &revoked), Some(Gap::Accepts(vec![8])));
-        assert_eq!(Gap::of(Some(&status(None)), &revoked), Some(Gap::OlderRelease));
+        assert_eq!(Gap::of(Some(&status(None)), &revoked), Some(Gap::Accepts(vec![7, 8])));
         assert_eq!(Gap::of(None, &revoked), Some(Gap::TlsIsOff));
         assert_eq!(Gap::of(Some(&status(Some(&[2]))), &[2].into()), Some(Gap::IsRevoked));
         assert_eq!(Gap::of(Some(&status(None)), &BTreeSet::new()), None);

@@ -65,6 +65,7 @@ mod tests {
         v1::StatusReply {
             node,
             cluster: Bytes::from_static(&[1; 16]),
+            node_silence_ms: 10_000,
             groups: vec![group(0), group(1)],
             data_nodes: vec![v1::DataNodeStatus {
                 node: 101,

@@ -5,7 +5,6 @@
 use crate::{CallError, PROBE_TIMEOUT, failed, send, silent};
 use quarry_cluster::{AttemptLimit, CallPolicy, DIRECTORY, LeaderSearch, Leaders};
 use quarry_proto::{
-    refusal::Refusal,
     rpc::{self, Reply, Rpc},
     v1,
 };
@@ -21,13 +20,6 @@ struct LeaderCall<'a> {
     refusal: Option<CallError>,
 }
 
-/// The refusal that replaces the error of a node whose release does not know a call. Such a node may be only a
-/// follower, so the refusal is transient and the search for the leader goes on. If no leader replies, the call ends
-/// with this refusal.
-pub(crate) fn lacks_call() -> Refusal {
-    Refusal::NotReady(v1::NotReady { why: "its release lacks this call".to_owned(), retry_after_ms: 0 })
-}
-
 impl CallPolicy<CallError> for LeaderCall<'_> {
     const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -40,8 +32,7 @@ impl CallPolicy<CallError> for LeaderCall<'_> {
     }
 
     fn record(&mut self, _: &str, error: &CallError) {
-        let has_older_node = self.refusal.as_ref().is_some_and(|it| it.refusal() == Some(&lacks_call()));
-        if !error.is_unresponsive() && !has_older_node {
+        if !error.is_unresponsive() {
             self.refusal = Some(error.clone());
         }
     }
@@ -142,6 +133,7 @@ pub async fn forget_with(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use quarry_proto::refusal::Refusal;
 
     #[test]
     fn a_refusal_is_reported_with_the_unresponsive_nodes() {

@@ -18,7 +18,7 @@ pub const COLUMNS: &[Column] = &[
     ("metadata", |it| size(it.metadata_bytes)),
 ];
 
-/// The footprints of all namespaces, from the meta node that has applied the most. Releases up to 0.3.0 report none.
+/// The footprints of all namespaces, from the meta node that has applied the most.
 pub fn footprints<'a>(replies: impl IntoIterator<Item = &'a v1::StatusReply>) -> &'a [v1::Footprint] {
     let reporting = replies.into_iter().filter(|reply| !reply.footprints.is_empty());
     let newest =

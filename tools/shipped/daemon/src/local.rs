@@ -34,7 +34,7 @@ pub fn die_with_parent() -> io::Result<()> {
 
 /// The origin folder of the local cluster that `cluster_file` belongs to, if there is one.
 ///
-/// Data nodes take it as their default. A generated setting would keep older builds from starting in the folder.
+/// Data nodes take it as their default.
 pub(crate) fn origin_folder_of(cluster_file: &Path) -> Option<PathBuf> {
     let file = fs::canonicalize(cluster_file).ok()?;
     file.parent().filter(|dir| dir.join(LAYOUT_FILE).is_file()).map(|dir| dir.join(ORIGIN_FOLDER))

@@ -26,7 +26,6 @@ pub(crate) async fn run(target: &ClusterArgs, format: Format) -> Result<ExitCode
         return Err(Failure::error(why).hint(HINT));
     }
 
-    // A node of an older build only replies that it does not know the call.
     let explain = |error: admin::CallError| Failure::from(error).hint(HINT);
     let version = admin::finish_upgrade(&trust, &metas, target.timeout).await.map_err(explain)?;
     let newest = StateVersion::NEWEST.number();

@@ -1,7 +1,7 @@
 //! Sends small calls over one open stream per node, and as unary calls while there is none.
 //!
-//! No call waits for a stream to open: the first successful unary call opens it in the background. A node that is down,
-//! untrusted or older therefore causes exactly the errors of unary calls. `stream` has the state of one stream.
+//! No call waits for a stream to open: the first successful unary call opens it in the background. A node that is down
+//! or untrusted therefore causes exactly the errors of unary calls. `stream` has the state of one stream.
 
 mod stream;
 #[cfg(test)]
@@ -19,7 +19,7 @@ use stream::Stream;
 use tokio::{runtime::Handle, task::AbortHandle, time::Instant};
 use tonic::{Status, service::interceptor::InterceptedService, transport::Channel};
 
-/// The pause after a stream failed to open. Retrying gives an older node a stream soon after its upgrade.
+/// The pause after a stream failed to open.
 const REOPEN_PAUSE: Duration = Duration::from_secs(5);
 
 /// The stream to one node. Dropping it closes the stream.
@@ -61,7 +61,7 @@ impl Peer {
             && body.len() <= BODY_BYTES_MAX
             && let Some(reply) = stream.call(call.path(), &mut headers, body, sets_timer).await
         {
-            return reply.map_err(|status| call.explain(status));
+            return reply;
         }
         // No stream is open, the request is too large for it, or the stream has returned the call without running it.
         let reply = call.send(self.channel.clone(), Some(deadline)).await?;

@@ -29,7 +29,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const HANGS: u32 = 9;
 
 struct Node {
-    is_old: AtomicBool,
+    refuses_streams: AtomicBool,
     /// Gains a permit when a call starts to hang, and another when it is cancelled.
     hanging: Semaphore,
 }
@@ -79,24 +79,24 @@ async fn send(link: &Link, call: Rpc<v1::ResolveReply>) -> Result<v1::ResolveRep
 }
 
 impl Rig {
-    async fn start(is_old: bool) -> Self {
+    async fn start(refuses_streams: bool) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let link =
             Channels::for_client(Trust::off(), TIMEOUT).to(&listener.local_addr().unwrap().to_string(), Expect::ANY);
-        let node = Arc::new(Node { is_old: is_old.into(), hanging: Semaphore::new(0) });
+        let node = Arc::new(Node { refuses_streams: refuses_streams.into(), hanging: Semaphore::new(0) });
         let services = Services { control: Some(Arc::clone(&node) as _), ..Services::default() };
         let scope = Scope::new(Arc::clone(&node) as _);
         let stop = CancellationToken::new();
         let policy = Trust::off().listener_policy(Limits::default());
         let multiplexer = policy.multiplexer(services, Telemetry::new(0), Counters::default(), scope, stop.clone());
-        let build = Arc::clone(&node);
-        let unless_old = move |request: Request<()>| {
-            if build.is_old.load(Ordering::Relaxed) { Err(Status::unimplemented("")) } else { Ok(request) }
+        let served = Arc::clone(&node);
+        let unless_refused = move |request: Request<()>| {
+            if served.refuses_streams.load(Ordering::Relaxed) { Err(Status::unavailable("")) } else { Ok(request) }
         };
         let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
         let server = Server::builder()
             .add_service(ControlServer::from_arc(Arc::clone(&node)))
-            .add_service(InterceptedService::new(multiplexer, unless_old))
+            .add_service(InterceptedService::new(multiplexer, unless_refused))
             .serve_with_incoming_shutdown(incoming, stop.clone().cancelled_owned());
         Self { node, link: link.unwrap(), stop, server: tokio::spawn(server) }
     }
@@ -120,12 +120,12 @@ impl Rig {
 }
 
 #[tokio::test]
-async fn an_older_node_gets_unary_calls_until_it_is_upgraded() {
+async fn calls_stay_unary_until_the_node_accepts_a_stream() {
     let mut rig = Rig::start(true).await;
     for _ in 0..10 {
         assert!(!rig.uses_stream(rpc::resolve(&v1::ResolveRequest::default())).await);
     }
-    rig.node.is_old.store(false, Ordering::Relaxed);
+    rig.node.refuses_streams.store(false, Ordering::Relaxed);
     time::pause();
     time::advance(REOPEN_PAUSE).await;
     time::resume();

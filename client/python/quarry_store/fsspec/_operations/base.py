@@ -10,7 +10,7 @@ from fsspec.asyn import AsyncFileSystem, get_loop
 from ..._core.calls import Steps, complete_async
 from ..._core.settings import Location, Options, Settings, resolve
 from ..._native import Rules, RunWatch
-from ..._objects.options import UPLOAD_TIMEOUT, PutOptions, with_one_ttl
+from ..._objects.options import UPLOAD_TIMEOUT, PutOptions
 from ...errors import InvalidArgumentError
 from .. import _rules
 from .._callers import Caller, check_caller, is_torchtitan
@@ -19,7 +19,7 @@ from .._plan import Pair, Plan, transfer_order
 
 T = TypeVar("T")
 
-_PUT_OPTIONS = ("copies", "upload", "hold", "wait_for_origin", "content_type", "metadata")
+_PUT_OPTIONS = ("copies", "upload", "ttl", "wait_for_origin", "content_type", "metadata")
 
 
 class Base(AsyncFileSystem):
@@ -60,7 +60,6 @@ class Base(AsyncFileSystem):
         self._connection = cast(
             Options, {name: options.pop(name) for name in Options.__annotations__ if name in options}
         )
-        options = with_one_ttl(options)
         self._defaults = {name: options.pop(name) for name in _PUT_OPTIONS if name in options}
         if unknown := options.keys() - {"asynchronous", "loop", "use_listings_cache", "listings_expiry_time"}:
             raise TypeError(f"unknown options of the quarry file system: {', '.join(sorted(unknown))}")
@@ -101,7 +100,9 @@ class Base(AsyncFileSystem):
         return [await self._entry(path) for path in paths]
 
     def _put_options(self, given: dict[str, Any], is_exclusive: bool) -> PutOptions:
-        given = with_one_ttl(given)
+        # Calls ignore unknown options, because fsspec passes its own. An object must not lose its TTL in that way.
+        if "hold" in given:
+            raise TypeError("unknown option hold: pass ttl")
         options = self._defaults | {name: given[name] for name in _PUT_OPTIONS if name in given}
         return cast(PutOptions, options | {"if_absent": True} if is_exclusive else options)
 

@@ -14,7 +14,7 @@ use crate::{
     error::untrusted,
     limits::{TimeLimit, patience::Patience},
     objects::{
-        error::{ObjectError, unimplemented},
+        error::ObjectError,
         requests::shards::key_bytes,
         types::{LeftOut, ObjectStat},
     },
@@ -99,12 +99,7 @@ impl Origin<'_> {
     ) -> Result<Option<ObjectStat>, ObjectError> {
         let attempt = |node| async move {
             let request = v1::StatOriginRequest { namespace: self.namespace.0, key: key_bytes(key), mark, fresh };
-            let reply = self
-                .shared
-                .session
-                .control
-                .try_node(node, rpc::stat_origin(&request).if_unknown(unimplemented), deadline)
-                .await?;
+            let reply = self.shared.session.control.try_node(node, rpc::stat_origin(&request), deadline).await?;
             reply.failure.map_or(Ok(reply.object), |failure| Err(Miss::Origin(failure)))
         };
         let item = rendezvous::item(self.namespace, key.as_ref(), None);
@@ -120,8 +115,7 @@ impl Origin<'_> {
     ) -> Result<OriginPage, ObjectError> {
         let attempt = |node| async move {
             let control = &self.shared.session.control;
-            let mut reply =
-                control.try_node(node, rpc::list_origin(request).if_unknown(unimplemented), deadline).await?;
+            let mut reply = control.try_node(node, rpc::list_origin(request), deadline).await?;
             reply.failure.take().map_or(Ok(reply), |failure| Err(Miss::Origin(failure)))
         };
         let item = rendezvous::item(self.namespace, &request.prefix, None);
@@ -132,6 +126,7 @@ impl Origin<'_> {
             let object = v1::OriginObject { etag, length, modified_ms, ..Default::default() };
             Ok(ObjectStat { is_archived, ..ObjectStat::of_origin(key, object) })
         };
+        // Only data nodes of release 0.4.0 fill `read_only`. The next release deletes it, and the sort.
         let entries = reply.entries.into_iter().chain(reply.read_only).map(decode);
         let mut entries = entries.collect::<Result<Vec<_>, ObjectError>>()?;
         entries.sort_by(|one, other| one.key.cmp(&other.key));

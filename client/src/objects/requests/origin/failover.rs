@@ -10,7 +10,7 @@ use super::rendezvous;
 use crate::{
     error::CallError,
     limits::patience::Patience,
-    objects::error::{ObjectError, OriginFailure, is_unimplemented},
+    objects::error::{ObjectError, OriginFailure},
     session::{retry, retry::Fault},
     shared::Shared,
 };
@@ -121,7 +121,6 @@ impl Failover<'_> {
         let mut untried = nodes.iter().copied();
         let mut running = FuturesUnordered::new();
         let mut unanswered = Vec::new();
-        let mut outdated = 0;
         loop {
             let left = self.patience.left();
             // After the deadline, an attempt starts only if there is no failure to report yet.
@@ -150,13 +149,7 @@ impl Failover<'_> {
                     self.record(node, Miss::Node(fault))?;
                     return Ok(Round::Overloaded(after));
                 }
-                Err(miss) => {
-                    outdated += usize::from(matches!(&miss, Miss::Node(Fault::Refused(it)) if is_unimplemented(it)));
-                    if outdated == nodes.len() {
-                        return Err(ObjectError::ClusterTooOld);
-                    }
-                    self.record(node, miss)?;
-                }
+                Err(miss) => self.record(node, miss)?,
             }
             unanswered.retain(|other| *other != node);
         }
@@ -199,14 +192,13 @@ impl Failover<'_> {
 }
 
 /// Whether another node or a later attempt may get past `refusal`.
-fn may_pass(refusal: &Refusal) -> bool {
-    is_unimplemented(refusal)
-        || matches!(
-            refusal,
-            Refusal::NotReady(_)
-                | Refusal::NotLeader(_)
-                | Refusal::TooManyRequests(_)
-                | Refusal::Indeterminate(_)
-                | Refusal::UnknownNamespace(_)
-        )
+const fn may_pass(refusal: &Refusal) -> bool {
+    matches!(
+        refusal,
+        Refusal::NotReady(_)
+            | Refusal::NotLeader(_)
+            | Refusal::TooManyRequests(_)
+            | Refusal::Indeterminate(_)
+            | Refusal::UnknownNamespace(_)
+    )
 }

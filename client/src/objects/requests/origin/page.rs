@@ -3,7 +3,6 @@
 use super::failover::Miss;
 use crate::{
     limits::patience::Patience,
-    objects::error::unimplemented,
     read::{
         PageBytes,
         staged::{Partial, Staged, StagedRead},
@@ -16,7 +15,6 @@ use quarry_cluster::with_timeout;
 use quarry_proto::v1;
 use quarry_wire::ids::NodeId;
 use std::ops::Range;
-use tonic::Code;
 
 pub(super) struct OriginRead<'a> {
     pub(super) shared: &'a Shared,
@@ -60,10 +58,7 @@ impl OriginRead<'_> {
         let (options, sent) = reader.staged.begin(node, by_rdma, range, partial, patience);
         let request = v1::ReadOriginRequest { options: Some(options), ..self.request.clone() };
         let deadline = patience.deadline();
-        let open = |link| async move {
-            let parts = control::origins(link).read_origin(with_timeout(request, deadline)).await;
-            parts.map_err(|status| if status.code() == Code::Unimplemented { unimplemented().into() } else { status })
-        };
+        let open = |link| async move { control::origins(link).read_origin(with_timeout(request, deadline)).await };
         let receiver = Receiver::new(&reader.staged, node, patience, patience.end().into());
         let mut parts =
             receiver.wait_for(Box::pin(session.control.open_stream(node, "ReadOrigin", deadline, open))).await?;
@@ -72,7 +67,9 @@ impl OriginRead<'_> {
             return Err(Miss::Origin(failure));
         }
 
-        // An older node ignores the range.
+        if range.is_some() && first.range_crc.is_none() {
+            return Err(Fault::Untrusted(format!("{node} sent no checksum of the range")).into());
+        }
         let (held, crc) = range.cloned().zip(first.range_crc).unwrap_or((0..page_bytes, first.crc));
         let len = usize::try_from(held.end - held.start).expect("a page fits in memory");
         let page_crc = first.crc;

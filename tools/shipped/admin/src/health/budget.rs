@@ -21,9 +21,7 @@ impl Health {
                 fullest.largest,
                 size(fullest.largest_bytes)
             );
-            if !fullest.is_enforced {
-                self.note(format!("{usage}: before raft-admin finish-upgrade enforces the budget, {remedy}"));
-            } else if let Some(full) = names(shards.iter().flat_map(|shard| &shard.full)) {
+            if let Some(full) = names(shards.iter().flat_map(|shard| &shard.full)) {
                 self.add(
                     State::Degraded,
                     format!("{usage}: there is no room for more in {full}; delete data, or {remedy}"),
@@ -33,9 +31,8 @@ impl Health {
             }
         }
         if let Some(paced) = names(shards.iter().flat_map(|shard| &shard.paced)) {
-            let verb = if fullest.is_enforced { "are slowed" } else { "may be slowed after the upgrade" };
             self.note(format!(
-                "writes to {paced} {verb}, because the metadata budget must keep their outcomes: {remedy}"
+                "writes to {paced} are slowed, because the metadata budget must keep their outcomes: {remedy}"
             ));
         }
     }
@@ -52,21 +49,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_near_budget_warns_and_only_an_enforced_full_one_degrades() {
-        for (is_enforced, full, state, text) in [
-            (true, vec![], State::Healthy, "caches evict"),
-            (true, vec!["logs".to_owned()], State::Degraded, "no room for more in \"logs\""),
-            (false, vec!["logs".to_owned()], State::Healthy, "before raft-admin finish-upgrade"),
+    fn a_near_budget_warns_and_only_a_full_one_degrades() {
+        for (full, state, text) in [
+            (vec![], State::Healthy, "caches evict"),
+            (vec!["logs".to_owned()], State::Degraded, "no room for more in \"logs\""),
         ] {
             let mut health = Health { state: State::Healthy, problems: Vec::new() };
-            let near = v1::MetadataStatus {
-                is_enforced,
-                full,
-                is_near: true,
-                record_bytes: 1,
-                smallest_voter: 2,
-                ..Default::default()
-            };
+            let near =
+                v1::MetadataStatus { full, is_near: true, record_bytes: 1, smallest_voter: 2, ..Default::default() };
             health.judge_budget(&[near, v1::MetadataStatus::default()]);
             let [problem] = &health.problems[..] else { panic!("{health:?}") };
             assert!(health.state == state && problem.contains(text) && problem.contains("meta node 2"), "{health:?}");

@@ -63,8 +63,7 @@ impl Checkup {
         checkup.warn("meta disk", metas.iter().filter_map(|(_, reply)| reply.disk_warning.clone()));
         checkup.warn("drain", data_nodes.iter().filter_map(drain_warning));
         if !metas.is_empty() && metas.iter().all(|(_, reply)| reply.upgrade_unfinished) {
-            let entered = metas.iter().map(|(_, reply)| reply.state_version).max().unwrap_or(0);
-            checkup.warn("upgrade", [unfinished_upgrade(entered)]);
+            checkup.warn("upgrade", [UNFINISHED_UPGRADE.to_owned()]);
         }
         let (data_nodes, verdicts, objects, encrypted) = tokio::join!(
             call_data_nodes(trust, data_nodes, deadline),
@@ -255,19 +254,8 @@ fn drain_warning(status: &v1::DataNodeStatus) -> Option<String> {
     ))
 }
 
-/// The warning for a cluster that has `entered` a state version below the newest. Older builds report 0.
-fn unfinished_upgrade(entered: u32) -> String {
-    let lack = if entered < 9 {
-        "a full cache takes stores slowly and rolled-back meta folders go unnoticed"
-    } else if entered == 9 {
-        "objects keep no digests and a multipart upload tells the attempts at a part apart only by their CRC"
-    } else {
-        "a TTL can end a checkpoint that is being uploaded"
-    };
-    format!(
-        "the upgrade is not finished, so {lack}: once all nodes are updated and no rollback is needed, run raft-admin finish-upgrade"
-    )
-}
+const UNFINISHED_UPGRADE: &str =
+    "the upgrade is not finished: once all nodes are updated and no rollback is needed, run raft-admin finish-upgrade";
 
 #[cfg(test)]
 mod tests {
@@ -282,7 +270,7 @@ mod tests {
         let status = v1::CredentialsStatus { expires_at_ms: 14 * 24 * 60 * 60 * 1_000, ..Default::default() };
         let mut checkup = healthy();
         checkup.credentials(0, "node 1", Some(&status));
-        checkup.credentials(1, "a node of an older release", None);
+        checkup.credentials(1, "a node without TLS", None);
         assert_eq!(checkup, healthy());
         checkup.credentials(1, "node 1", Some(&status));
         assert_eq!(checkup.expiring, ["the certificate of node 1 expires at 1970-01-15T00:00:00Z"]);

@@ -19,13 +19,9 @@ pub(super) fn unknown_names(node: &v1::NodeStatusReply, existing: &[v1::Namespac
 /// Describes a tier that has reached its write limit, which the protocol calls `is_resting`.
 pub(super) fn write_limit(node: &v1::NodeStatusReply) -> Option<String> {
     let disk = node.disk.as_ref().filter(|disk| disk.is_resting)?;
-    // Release 0.2.0 does not report its limit.
-    let limit = match disk.write_bytes_per_day {
-        0 => String::new(),
-        bytes => format!(" of {} a day", size(bytes)),
-    };
+    let limit = size(disk.write_bytes_per_day);
     Some(format!(
-        "the disk tier of data node {} has reached its write limit{limit}, so new values may stay in memory only: \
+        "the disk tier of data node {} has reached its write limit of {limit} a day, so new values may stay in memory only: \
          add flash, or raise cache.writes_per_day if the drive allows it",
         node.node
     ))

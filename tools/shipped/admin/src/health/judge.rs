@@ -159,20 +159,17 @@ impl Health {
             let silent = node.silent_ms / 1_000;
             let mut problem =
                 format!("data node {} at {} does not answer: silent for {silent} s", node.node, node.address);
-            // Older releases do not report the timeout.
-            if directory.node_silence_ms > 0 {
-                let timeout_ms = directory.node_silence_ms.max(directory.outage_timeout_ms);
-                if node.silent_ms > timeout_ms {
-                    problem += ", not yet declared dead";
-                } else {
-                    problem += &format!(", declared dead after {} s", timeout_ms.div_ceil(1_000));
-                }
+            let timeout_ms = directory.node_silence_ms.max(directory.outage_timeout_ms);
+            if node.silent_ms > timeout_ms {
+                problem += ", not yet declared dead";
+            } else {
+                problem += &format!(", declared dead after {} s", timeout_ms.div_ceil(1_000));
             }
             health.add(State::Degraded, problem);
             if node.standing() == v1::Standing::Serving {
                 late += 1;
                 // An outage or an election delays the death, but the node is no more usable for that.
-                overdue += usize::from(directory.node_silence_ms > 0 && node.silent_ms > directory.node_silence_ms);
+                overdue += usize::from(node.silent_ms > directory.node_silence_ms);
             }
         }
         if late > 0

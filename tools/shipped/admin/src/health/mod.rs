@@ -38,17 +38,11 @@ const VOTERS_MIN: usize = 3;
 const LATE_TENTHS: u64 = 3;
 /// Lower bound of the lateness threshold.
 const LATE_MS_MIN: u64 = 1_000;
-/// The lateness threshold if the leader reports no liveness timeout.
-const LATE_MS: u64 = 3_000;
 
 /// Milliseconds without a heartbeat after which a data node is late, given the directory leader's status.
 #[must_use]
 pub fn late_after_ms(directory: &v1::StatusReply) -> u64 {
-    if directory.node_silence_ms == 0 {
-        LATE_MS
-    } else {
-        (directory.node_silence_ms / 10 * LATE_TENTHS).max(LATE_MS_MIN)
-    }
+    (directory.node_silence_ms / 10 * LATE_TENTHS).max(LATE_MS_MIN)
 }
 
 /// The overall health of a cluster.

@@ -18,7 +18,6 @@ use std::{
     ops::Range,
     time::Duration,
 };
-use tonic::Code;
 
 /// The states of objects that the cluster still has to upload.
 const DUE: [UploadState; 3] = [UploadState::Pending, UploadState::Uploading, UploadState::Failed];
@@ -56,9 +55,6 @@ impl ObjectCounts {
     }
 
     fn merge(answers: Vec<Result<v1::ObjectsStatusReply, CallError>>) -> Result<Self, CallError> {
-        let is_older =
-            |answer: &Result<_, _>| matches!(answer, Err(CallError::Failed { code: Code::Unimplemented, .. }));
-        let answers: Vec<_> = answers.into_iter().filter(|answer| !is_older(answer)).collect();
         if answers.iter().all(Result::is_err)
             && let Some(Err(error)) = answers.first()
         {
@@ -234,11 +230,9 @@ mod tests {
     }
 
     #[test]
-    fn an_older_meta_node_has_no_objects_and_a_silent_one_leaves_them_unknown() {
-        let older = || Err(CallError::Failed { address: "m:1".into(), code: Code::Unimplemented, why: String::new() });
+    fn objects_are_unknown_only_if_every_meta_node_is_silent() {
         let silent = || Err(CallError::Unreachable { address: "m:2".into(), why: "no route".into() });
-        assert_eq!(ObjectCounts::merge(vec![older()]).unwrap().text(), None);
-        assert!(ObjectCounts::merge(vec![older(), silent()]).is_err());
+        assert!(ObjectCounts::merge(vec![silent()]).is_err());
         assert!(ObjectCounts::merge(vec![silent(), Ok(reply(1, 0, &[]))]).unwrap().problems().is_empty());
     }
 }

@@ -118,7 +118,6 @@ fn a_data_node_is_late_only_after_several_missed_heartbeats() {
     let out = with([0, 4_200], v1::Standing::Decommissioned);
     assert_eq!(out.problems.len(), 1, "a decommissioned node is never late: {out:?}");
     assert_eq!(late_after_ms(&v1::StatusReply { node_silence_ms: 1_000, ..Default::default() }), LATE_MS_MIN);
-    assert_eq!(late_after_ms(&v1::StatusReply::default()), LATE_MS);
 }
 
 /// The health of a cluster with three healthy meta nodes, these data nodes, and a namespace that needs two.

@@ -1,4 +1,4 @@
-//! The section `[cache]` of a data node. Generated files omit its defaults, because older builds reject it.
+//! The section `[cache]` of a data node. Generated files omit its defaults.
 
 use super::{InvalidSetting, schema::span, units};
 use quarry_datanode::DiskTierConfig;

@@ -1,4 +1,4 @@
-//! The section `[encryption]` of both kinds of node. Without it a node writes plain files, as older builds do.
+//! The section `[encryption]` of both kinds of node. Without it a node writes plain files.
 
 use super::InvalidSetting;
 use quarry_encryption::MasterKeySource;

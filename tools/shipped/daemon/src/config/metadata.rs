@@ -1,4 +1,4 @@
-//! The section `[metadata]` of a meta node. Generated files omit it, because older builds reject it.
+//! The section `[metadata]` of a meta node. Generated files omit it.
 
 use super::{InvalidSetting, units};
 use quarry_tools_common::machine::{Memory, size};

@@ -1,4 +1,4 @@
-//! The section `[reads]` of a meta node. Generated files omit it, because older builds reject it.
+//! The section `[reads]` of a meta node. Generated files omit it.
 
 use quarry_meta::ReadsConfig;
 use serde::Deserialize;

@@ -188,16 +188,6 @@ mod tests {
     }
 
     #[test]
-    fn renamed_flags_keep_their_released_names() {
-        for (ttl, min_copies) in [("--ttl", "--min-copies"), ("--hold", "--least")] {
-            let Ok(Command::Put(put)) = parse(&format!("put k {ttl} 2s -n ns --cluster c")) else { panic!("{ttl}") };
-            assert_eq!(put.hold, Some(std::time::Duration::from_secs(2)));
-            let create = parse(&format!("namespace create ns {min_copies} 1 {ttl} 1h --cluster c"));
-            assert!(matches!(create, Ok(Command::Namespace(NamespaceCommand::Create { least: Some(1), .. }))));
-        }
-    }
-
-    #[test]
     fn missing_or_invalid_arguments_are_usage_errors() {
         let kind = |line| parse(line).unwrap_err().kind();
         assert_eq!(kind("rm -n ns --cluster c.toml"), ErrorKind::MissingRequiredArgument);
@@ -207,8 +197,8 @@ mod tests {
         assert_eq!(kind("demo --size 1parsec"), ErrorKind::ValueValidation);
         assert_eq!(kind("namespace create a --copies 4 --cluster c"), ErrorKind::ValueValidation);
         assert_eq!(kind("put k --copies 0 -n ns --cluster c"), ErrorKind::ValueValidation);
-        assert_eq!(kind("put k --hold 0s -n ns --cluster c"), ErrorKind::ValueValidation);
-        assert_eq!(kind("put k --hold 31d -n ns --cluster c"), ErrorKind::ValueValidation);
+        assert_eq!(kind("put k --ttl 0s -n ns --cluster c"), ErrorKind::ValueValidation);
+        assert_eq!(kind("put k --ttl 31d -n ns --cluster c"), ErrorKind::ValueValidation);
         assert_eq!(kind("frobnicate"), ErrorKind::InvalidSubcommand);
     }
 

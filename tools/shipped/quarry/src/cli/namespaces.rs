@@ -32,7 +32,7 @@ pub(crate) enum NamespaceCommand {
         #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=3))]
         copies: u32,
         /// Minimum number of copies for a put to succeed; defaults to 2, or to 1 with one copy.
-        #[arg(long = "min-copies", alias = "least", value_name = "COPIES", value_parser = clap::value_parser!(u32).range(1..=3))]
+        #[arg(long = "min-copies", value_name = "COPIES", value_parser = clap::value_parser!(u32).range(1..=3))]
         least: Option<u32>,
         /// Memory limit for all copies of all values, such as 16GiB; at the limit a cache evicts the least recently
         /// read values.
@@ -80,7 +80,7 @@ pub(crate) struct SetArgs {
     #[arg(long, group = "settings", value_enum, value_name = "MODE")]
     pub(crate) upload: Option<UploadArg>,
     /// Objects: free the pages of later puts after this time, uploaded or not; at most 30d.
-    #[arg(long = "ttl", alias = "hold", group = "settings", value_name = "SPAN|none", value_parser = limit(hold))]
+    #[arg(long = "ttl", group = "settings", value_name = "SPAN|none", value_parser = limit(hold))]
     pub(crate) hold: Option<OrNone<Duration>>,
     /// Objects: the most that one data node uploads, such as 100MiB/s; at least 64KiB/s.
     #[arg(long, group = "settings", value_name = "RATE|none", value_parser = limit(rate))]

@@ -56,7 +56,7 @@ pub(crate) struct PolicyArgs {
     #[arg(long, value_enum, value_name = "MODE")]
     pub(crate) upload: Option<UploadArg>,
     /// Objects: free each one's pages after this time, uploaded or not; at most 30d.
-    #[arg(long = "ttl", alias = "hold", value_name = "SPAN", value_parser = hold)]
+    #[arg(long = "ttl", value_name = "SPAN", value_parser = hold)]
     pub(crate) hold: Option<Duration>,
     /// Objects: the most that one data node uploads, such as 100MiB/s; at least 64KiB/s.
     #[arg(long, value_name = "RATE", value_parser = rate)]
@@ -184,7 +184,7 @@ pub(crate) struct TransferArgs {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=3))]
     pub(crate) copies: Option<u8>,
     /// Free each object's pages after this time, uploaded or not; at most 30d.
-    #[arg(long = "ttl", alias = "hold", value_name = "SPAN", value_parser = hold)]
+    #[arg(long = "ttl", value_name = "SPAN", value_parser = hold)]
     pub(crate) hold: Option<Duration>,
     #[command(flatten)]
     pub(crate) upload: UploadArgs,

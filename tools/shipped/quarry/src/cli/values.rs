@@ -38,7 +38,7 @@ pub(crate) struct PutArgs {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=3))]
     pub(crate) copies: Option<u8>,
     /// Remove each value after this time, such as 12h; at most 30d. Needs a durable namespace.
-    #[arg(long = "ttl", alias = "hold", value_name = "SPAN", value_parser = hold)]
+    #[arg(long = "ttl", value_name = "SPAN", value_parser = hold)]
     pub(crate) hold: Option<std::time::Duration>,
     /// Keep the values only on disk until they are read. Needs a durable namespace.
     #[arg(long)]

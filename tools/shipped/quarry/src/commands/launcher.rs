@@ -11,7 +11,6 @@ use quarry_daemon::config::RaftSection;
 use quarry_local::{LocalCluster, LocalSpec, Report, Signal, find_panic};
 use quarry_proto::v1;
 use quarry_tools_common::{exit::Failure, member::Member, traffic::Traffic};
-use quarry_trust::Trust;
 use std::{
     path::{Path, PathBuf},
     time::Duration,
@@ -104,19 +103,11 @@ impl ClusterHandle for Handle {
         self.0.pid(member)
     }
 
-    fn address(&self, member: Member) -> String {
-        self.0.address(member)
-    }
-
     fn dir(&self) -> &Path {
         self.0.dir()
     }
 
     fn cluster_file(&self) -> PathBuf {
         self.0.cluster_file()
-    }
-
-    fn trust(&self) -> &Trust {
-        self.0.trust()
     }
 }

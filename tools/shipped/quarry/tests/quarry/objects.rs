@@ -160,12 +160,12 @@ async fn a_folder_reaches_the_origin_and_comes_back_and_a_rerun_copies_only_the_
 
 #[tokio::test]
 async fn a_namespace_is_changed_cleared_and_deleted_only_with_consent_and_its_origin_stays() {
-    let saved = Saved::new("--hold 1d").await;
+    let saved = Saved::new("--ttl 1d").await;
     fs::write(saved.path("file"), "bytes").unwrap();
     saved.run("cp file quarry://saved/uploaded --wait-origin", 0);
     saved.refuses("namespace set saved", 2, "--quota");
     saved.refuses("namespace set saved --quota 1", 1, "at least");
-    let changed = &saved.rows("namespace set saved --upload manual --hold none --quota 64MiB", 0)[0];
+    let changed = &saved.rows("namespace set saved --upload manual --ttl none --quota 64MiB", 0)[0];
     assert!(changed["upload"] == "manual" && changed["hold_ms"].is_null() && changed["quota_bytes"] == 64 << 20);
     saved.run("cp file quarry://saved/manual", 0);
     for verb in ["clear", "delete"] {
@@ -213,7 +213,7 @@ async fn bad_names_links_and_arguments_are_refused_with_their_cause() {
         ("cp - quarry://saved/x/", 2, "standard input has no name"),
         ("cp run/good outside/good quarry://saved/x/", 2, "two sources"),
         ("cp run/good quarry://127.0.0.1:1?uuid=1", 2, "URL of a cluster"),
-        ("cp quarry://saved/run/good copy --hold 1h", 2, "need a destination in a namespace"),
+        ("cp quarry://saved/run/good copy --ttl 1h", 2, "need a destination in a namespace"),
         ("cp run/good quarry://saved/x --upload never --wait-origin", 2, "auto"),
         ("ls --cluster quarry://saved/run", 1, "names an object"),
         ("cp none quarry://saved/x", 3, "none: No such file"),
@@ -225,7 +225,7 @@ async fn bad_names_links_and_arguments_are_refused_with_their_cause() {
         ("put --replace run/good run/good", 2, "never overwritten"),
         ("put -n kv x run/good --wait-origin", 2, "need a namespace of objects"),
         ("persist --prefix none", 3, "no object's key"),
-        ("namespace create x --class durable --hold 1h", 2, "need --class objects"),
+        ("namespace create x --class durable --ttl 1h", 2, "need --class objects"),
         ("namespace create x --origin gs://bucket", 2, "scheme is unknown"),
     ] {
         saved.refuses(line, expected, cause);
@@ -306,7 +306,7 @@ async fn every_command_shows_the_states_of_objects() {
     saved.0.file("file", b"ours");
     saved.run("put --files run/a=file run/b=file taken=file", 0);
     saved.run("put scratch file --upload never", 0);
-    saved.run("put late file --hold 1ms", 0);
+    saved.run("put late file --ttl 1ms", 0);
     assert_eq!(["run/a", "scratch"].map(|key| saved.state(key)), ["manual", "never"]);
     assert!(!saved.in_origin("run/a").exists());
     assert_eq!(text(&saved.run("persist --prefix run/", 0).stdout), "run/a: uploaded\nrun/b: uploaded\n");
@@ -358,7 +358,7 @@ async fn a_repeated_copy_with_stronger_options_is_a_conflict() {
     for (index, (first, second, cause)) in [
         ("--upload never", "", "is never uploaded"),
         ("--upload manual", "", "waits for a persist"),
-        ("--upload never --hold 1h", "--upload never", "another TTL"),
+        ("--upload never --ttl 1h", "--upload never", "another TTL"),
         ("--upload never", "--upload never --copies 2", "fewer copies"),
         ("--content-type a/b", "--content-type a/c", "another content type"),
     ]

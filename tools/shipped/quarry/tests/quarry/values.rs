@@ -183,7 +183,7 @@ async fn a_closed_pipe_is_not_an_error() {
 async fn put_options_need_a_durable_namespace_and_show_in_stat() {
     let fixture = Fixture::new().await;
     fixture.done("namespace create kept --class durable");
-    let put = format!("put k {} --copies 1 --hold 1h --bulk", fixture.file("value", b"bytes").display());
+    let put = format!("put k {} --copies 1 --ttl 1h --bulk", fixture.file("value", b"bytes").display());
     assert_eq!(code(&fixture.on(&put)), 2);
     fixture.done(&format!("{put} -n kept"));
 
@@ -197,7 +197,7 @@ async fn put_options_need_a_durable_namespace_and_show_in_stat() {
 
     // The same bytes count as written only if they are kept as requested.
     let repeat = format!("--files k={}", fixture.file("value", b"bytes").display());
-    for (options, expected) in [("--copies 1 --hold 1h", 0), ("--copies 1", 4)] {
+    for (options, expected) in [("--copies 1 --ttl 1h", 0), ("--copies 1", 4)] {
         assert_eq!(code(&fixture.on(&format!("put -n kept {options} {repeat}"))), expected, "{options}");
     }
 }

@@ -64,11 +64,10 @@ pub(super) async fn wait(cluster: &ClusterStatus, node: u64, limit: Duration) ->
     }
 }
 
-/// Returns the shards that still have values on the disk. A reply of `None` means that the state version is too old.
+/// Returns the shards that still have values on the disk. An absent report must not pass for an empty disk.
 fn unfinished(replies: Vec<Option<DiskMove>>) -> Result<Vec<DiskMove>, Failure> {
     let Some(mut shards) = replies.into_iter().collect::<Option<Vec<DiskMove>>>() else {
-        return Err(Failure::error("--move-disk needs state version 11")
-            .hint("update all nodes, then run raft-admin finish-upgrade"));
+        return Err(Failure::error("a shard has not reported the move of the disk tier"));
     };
     shards.retain(|shard| shard.left.is_some_and(|left| left.values > 0));
     Ok(shards)

@@ -17,14 +17,13 @@ use quarry_tools_common::{
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// The progress of each shard. Returns `None` if a leader runs a build that moves no values in a drain.
-pub(crate) async fn fetch_progress(cluster: &ClusterStatus, node: u64) -> Result<Option<Vec<Progress>>, CallError> {
+/// The progress of each shard.
+pub(crate) async fn fetch_progress(cluster: &ClusterStatus, node: u64) -> Result<Vec<Progress>, CallError> {
     let mut shards = Vec::new();
     for shard in 1..=cluster.shards() {
-        let Some(progress) = cluster.durability.drain_progress(shard, node).await? else { return Ok(None) };
-        shards.push(progress);
+        shards.push(cluster.durability.drain_progress(shard, node).await?);
     }
-    Ok(Some(shards))
+    Ok(shards)
 }
 
 /// Waits for the drain of `node`, at most for `limit`. Reports progress on stderr.
@@ -36,11 +35,7 @@ pub(crate) async fn wait(cluster: &ClusterStatus, node: u64, until: Until, limit
     loop {
         let asked_at = began.elapsed();
         let (verdict, report) = match fetch_progress(cluster, node).await {
-            Ok(Some(shards)) => (tracker.observe(asked_at, began.elapsed(), shards), describe(&tracker)),
-            Ok(None) => {
-                let why = "the leader of a shard runs an older build, which moves no values".to_owned();
-                (tracker.observe_older_leader(asked_at), why)
-            }
+            Ok(shards) => (tracker.observe(asked_at, began.elapsed(), shards), describe(&tracker)),
             Err(error) if error.is_transient() => (Verdict::Wait, format!("retrying: {error}")),
             Err(error) => return Err(error.into()),
         };

@@ -34,8 +34,7 @@ async fn move_values_off(cluster: &ClusterStatus, args: &DecommissionArgs) -> Re
     if disk_values > 0 && !yes && !move_disk {
         return Err(disk_move::refusal(node, disk_values, UNCHANGED));
     }
-    // An older build reports no progress and moves no values, so there is nothing to wait for.
-    let cache = drain::fetch_progress(cluster, node).await?.unwrap_or_default();
+    let cache = drain::fetch_progress(cluster, node).await?;
     // A drain may evict values. If the node has last copies and is not draining yet, the command therefore starts a
     // drain only with `--yes` or `--move-disk`.
     let last: u64 = cache.iter().filter(|shard| !shard.draining).map(|shard| shard.last).sum();

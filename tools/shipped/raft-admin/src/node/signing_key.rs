@@ -24,7 +24,6 @@ pub(super) async fn rotate_key(
 ) -> Result<ExitCode, Failure> {
     let (metas, trust) = crate::configured_metas(target)?;
     let before = regions::newest(&trust, &metas, target.timeout).await?;
-    let (admitted, _) = revocations::certificates(&before);
     let known = regions::Known::of(before);
     let address = &region::data_node(&known, node)?.address;
     let answer = regions::rotate_key(&trust, node, address, why, wait).await;
@@ -42,10 +41,7 @@ pub(super) async fn rotate_key(
     let revoke = older
         .iter()
         .fold("quarry keys revoke --root ROOT.KEY --list FILE".to_owned(), |line, it| format!("{line} {it}"));
-    // An older release does not say whether the key is new. It then counts as new if the directory did not know its
-    // certificate, or if the node has re-signed anything.
-    let was_unknown = admitted.iter().all(|it| it.certificate.serial.0 != rotated.serial);
-    if !rotated.is_new.unwrap_or(was_unknown || rotated.resigned > 0) {
+    if !rotated.is_new() {
         let what = format!(
             "the key file of node {node} has no new key: the node signs with the known certificate {}",
             rotated.serial

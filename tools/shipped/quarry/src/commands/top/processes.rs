@@ -109,6 +109,7 @@ mod tests {
         Scrape::parse(&format!(
             "quarry_raft_is_leader{{group=\"0\"}} 1\nquarry_raft_is_leader{{group=\"1\"}} 0\nquarry_raft_term{{group=\"0\"}} 3\n\
              quarry_meta_commits_total{{shard=\"1\",outcome=\"committed\"}} {commits}\n\
+             # TYPE quarry_rpc_request_duration_seconds histogram\n\
              quarry_rpc_request_duration_seconds_bucket{{{method},le=\"0.001\"}} {quick}\n\
              quarry_rpc_request_duration_seconds_bucket{{{method},le=\"+Inf\"}} {quick}\n"
         ))

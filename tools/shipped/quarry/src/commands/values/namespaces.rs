@@ -150,7 +150,7 @@ async fn confirm(
 fn change(args: &SetArgs) -> NamespaceChange {
     let change = set(NamespaceChange::new(), args.quota.map(|it| it.0), NamespaceChange::quota_bytes);
     let change = set(change, args.upload.map(Into::into), NamespaceChange::upload);
-    let change = set(change, args.hold.map(|it| it.0), NamespaceChange::hold);
+    let change = set(change, args.hold.map(|it| it.0), NamespaceChange::ttl);
     let change = set(change, args.upload_rate.map(|it| it.0), NamespaceChange::upload_rate);
     let change = set(change, args.upload_parts, NamespaceChange::upload_parts);
     let change = set(change, args.overwrite, NamespaceChange::overwrite);
@@ -176,10 +176,10 @@ fn objects_spec(base: &NamespaceSpec, policy: &PolicyArgs) -> Result<ObjectsSpec
         })?),
     };
     let spec = set(ObjectsSpec::new(&base.name).copies(base.copies), origin, ObjectsSpec::origin);
-    let spec = set(spec, base.least, ObjectsSpec::least);
+    let spec = set(spec, base.least, ObjectsSpec::min_copies);
     let spec = set(spec, base.quota_bytes, ObjectsSpec::quota_bytes);
     let spec = set(spec, policy.upload.map(Into::into), ObjectsSpec::upload);
-    let spec = set(spec, policy.hold, ObjectsSpec::hold);
+    let spec = set(spec, policy.hold, ObjectsSpec::ttl);
     let spec = set(spec, policy.upload_rate, ObjectsSpec::upload_rate);
     let spec = set(spec, policy.upload_parts, ObjectsSpec::upload_parts);
     Ok(set(spec, policy.revalidate, ObjectsSpec::revalidate_after).overwrite(policy.overwrite))

@@ -12,7 +12,7 @@ const INTRODUCTION: &str = "\
 # Configuration
 
 `quarry meta` and `quarry datanode` read the TOML file that `--config` names. It begins with `version = 2`.
-Releases before 0.3.0 read only `version = 1`, which differs in the default of `raft.shards`.
+A file with `version = 1` differs only in the default of `raft.shards`.
 The [list of hosts](hosts.md) takes the same settings. `deploy/systemd` has two examples, and `--check-config` validates a file.
 
 - The variable `QUARRY_SECTION__KEY` overrides the file, and `--set section.key=VALUE` overrides both. The value is parsed

@@ -137,7 +137,7 @@ impl<'a> MarkerScan<'a> {
     /// of such an object would break the marker.
     async fn named_in_destination(&self, path: &str, target: Option<&Target>) -> Vec<usize> {
         let Some(Target::Object(objects, key)) = target else { return Vec::new() };
-        // An older cluster has no lists, and the copy itself reports one that does not answer.
+        // The copy itself reports a cluster that does not answer.
         let list = objects.named_by(key).await.ok().flatten().unwrap_or_default();
         let job = |(part, _): &(ObjectKey, Version)| {
             self.by_target.find(&resolve(split(path).0, &relative(split(key.as_str()).0, part.as_str()))?)

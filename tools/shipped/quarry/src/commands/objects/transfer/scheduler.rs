@@ -82,7 +82,7 @@ impl Transfers {
         // A wait needs an upload, also where the namespace's default is manual.
         let upload = args.upload.map(Into::into).or_else(|| wait_origin.map(|_| UploadMode::Auto));
         let options = copies.into_iter().fold(ObjectOptions::new(), ObjectOptions::copies);
-        let options = hold.into_iter().fold(options, ObjectOptions::hold);
+        let options = hold.into_iter().fold(options, ObjectOptions::ttl);
         let options = upload.into_iter().fold(options, ObjectOptions::upload);
         let options = args.content_type.iter().fold(options, ObjectOptions::content_type);
         let options = wait_origin.into_iter().fold(options, ObjectOptions::wait_for_origin);

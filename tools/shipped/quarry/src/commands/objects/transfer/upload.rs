@@ -6,13 +6,9 @@ use crate::commands::objects::{
     markers::delete_marker,
     state_name,
     transfer::{Copied, Step, Transfers, compare, compare::Hasher, existing::confirm},
-    warn,
 };
 use futures::future::OptionFuture;
-use quarry_client::{
-    CallError, ObjectError, ObjectKey, ObjectOptions, ObjectStat, Objects, UploadState, rules::with_save_time,
-};
-use quarry_proto::cause::Cause;
+use quarry_client::{ObjectError, ObjectKey, ObjectOptions, ObjectStat, Objects, UploadState, rules::with_save_time};
 use quarry_tools_common::exit::{Code, Failure};
 use quarry_wire::object::is_content_type;
 use std::sync::atomic::Ordering;
@@ -152,18 +148,11 @@ impl Transfers {
                 Some(saved) => with_save_time(metadata, saved),
                 None => metadata,
             };
-            let mut marking = options.clone().metadata(dated).after(naming.parts.clone());
+            let mut marking = options.metadata(dated).after(naming.parts.clone());
             if let Some(ttl) = naming.ttl {
                 marking = marking.ttl(ttl);
             }
-            match self.write(input, &objects.with_options(marking), key).await? {
-                Err(error) if lacks_markers(&error) && input.rewind() => {
-                    let text =
-                        format!("{key} may reach the origin before its parts: the cluster is too old for markers");
-                    warn(&text, self.markers.format);
-                }
-                result => return Ok(result),
-            }
+            return self.write(input, &objects.with_options(marking), key).await;
         }
         self.write(input, &objects.with_options(options), key).await
     }
@@ -210,13 +199,5 @@ impl Transfers {
             std::future::pending::<()>().await;
         }
         Ok(writer.finish_with(hasher.map(Hasher::finish).or(known).unwrap_or_default()).await)
-    }
-}
-
-/// Whether the cluster runs a release without markers, or has not finished the upgrade from one.
-fn lacks_markers(error: &ObjectError) -> bool {
-    match error {
-        ObjectError::Call(CallError::Refused(refusal)) => Cause::of(refusal) == Cause::StateVersion,
-        error => matches!(error, ObjectError::ClusterTooOld),
     }
 }
