@@ -57,6 +57,7 @@ pub fn foreign_version(etag: &str) -> Version {
 
 /// The leader's next step after a HEAD.
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[expect(clippy::large_enum_variant, reason = "each step is used at once, and none is stored")]
 pub enum NextStep {
     /// Go on with the upload. If the HEAD found an object, it is an earlier version, which the commit replaces.
     Upload,
