@@ -21,6 +21,15 @@ MIB = 1 << 20
 ROOT = Path(__file__).parents[3]
 
 
+def link_blobs(snapshot: Path) -> None:
+    """Turns the files of a folder in Hugging Face's cache into links to blobs, as a download leaves them."""
+    (blobs := snapshot.parents[1] / "blobs").mkdir(exist_ok=True)
+    for file in list(snapshot.iterdir()):
+        blob = file.resolve().rename(blobs / f"{snapshot.name}-{file.name}")
+        file.unlink(missing_ok=True)
+        file.symlink_to(f"../../blobs/{blob.name}")
+
+
 def payload(seed: object, size: int) -> bytes:
     return random.Random(str(seed)).randbytes(size)
 

@@ -9,10 +9,10 @@ from unittest.mock import patch
 
 import pytest
 
-from quarry_store._engines.fingerprint import HubModel, fingerprint, is_snapshot
+from quarry_store._engines.fingerprint import fingerprint, is_snapshot
 from quarry_store._engines.model_files import examine
 from quarry_store._engines.weights import Evidence
-from support import MIB, payload
+from support import MIB, link_blobs, payload
 
 
 @pytest.fixture
@@ -127,8 +127,23 @@ def test_a_change_during_the_hashing_is_seen(model: Path) -> None:
         assert "config.json' changed" in examine([str(model)], now()).gap
 
 
+@pytest.mark.parametrize("change", ["write", "replace", "link"])
+def test_a_snapshot_whose_weights_were_altered_counts_by_its_files(model: Path, tmp_path: Path, change: str) -> None:
+    link_blobs(snapshot := shutil.copytree(model, tmp_path / "models--org--model/snapshots" / ("a" * 40)))
+    assert examine([str(snapshot)], now()) == Evidence(f"org/model@{'a' * 40}")
+
+    weights = snapshot / "model-2.safetensors"
+    if change != "write":
+        weights.unlink()
+    if change == "link":
+        weights.symlink_to(model / "model-1.safetensors")
+    else:
+        weights.write_bytes(b"fine-tuned")
+    assert examine([str(snapshot)], now()) == Evidence(f"files:{fingerprint(str(snapshot))}")
+
+
 def test_a_model_and_its_draft_both_need_evidence(model: Path) -> None:
-    hub, started = HubModel("org/model", "a" * 40), now()
+    hub, started = f"/cache/models--org--model/snapshots/{'a' * 40}", now()
     assert examine([hub, str(model)], started) == Evidence(f"org/model@{'a' * 40}+files:{fingerprint(str(model))}")
     evidence = examine([hub, "s3://bucket/draft"], started)
     assert (evidence.content, evidence.allows_name) == ("", True)

@@ -36,8 +36,21 @@ def hub_model(path: str) -> HubModel | None:
 
 
 def is_snapshot(path: str) -> bool:
-    """Whether the path is in Hugging Face's cache, where it already names a commit."""
-    return hub_model(path) is not None
+    """Whether the path is in Hugging Face's cache, and its files are still those of the commit that it names."""
+    try:
+        return hub_model(path) is not None and all(map(_is_as_downloaded, model_files(path)))
+    except OSError:
+        return False
+
+
+def _is_as_downloaded(file: Path) -> bool:
+    """A download writes a blob and then links to it. Saving a model there replaces the link, or writes through it."""
+    is_linked = file.is_symlink() and file.readlink().parent.name == "blobs"
+    return is_linked and file.stat().st_mtime_ns <= file.lstat().st_mtime_ns
+
+
+def cached_repository(cache: str, name: str) -> Path:
+    return Path(cache, f"models--{name.replace('/', '--')}").expanduser()
 
 
 def fingerprint(path: str) -> str | None:

@@ -49,7 +49,7 @@ class Identity:
             return
         self._logged = news
         if sharing.is_private:
-            _logger.warning("This engine shares no blocks through Quarry. %s", sharing.why_private)
+            _logger.warning("Quarry, %s: this engine shares no blocks. %s", self._label, sharing.why_private)
             return
         weights = _HASH.sub(lambda digits: digits[0][:_SHOWN_DIGITS], sharing.weights)
         shown = " ".join(f"{name}={_show(value)}" for name, value in parts.items())

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from huggingface_hub import try_to_load_from_cache
 
-from .fingerprint import fingerprint, hub_model, model_files
+from .fingerprint import fingerprint, hub_model, is_snapshot, model_files
 
 
 class _Stamp(NamedTuple):
@@ -30,10 +30,13 @@ class LoraFiles:
 
     def content(self) -> str | None:
         """Reads the fingerprint or the commit. Returns None if there is neither."""
-        if not self._is_local:
-            return cached_commit(self._path)
+        folder = self._path if self._is_local else _cached_folder(self._path)
+        if folder is None:
+            return None
+        if (snapshot := hub_model(folder)) and is_snapshot(folder):
+            return snapshot.commit
         try:
-            return fingerprint(self._path)
+            return fingerprint(folder)
         except OSError:
             return None
 
@@ -46,21 +49,20 @@ class LoraFiles:
         return any(stamp.modified_ns > unix_seconds * 1e9 for file in self._files if (stamp := _stamp(file)))
 
     def _state(self) -> object:
-        return [_stamp(file) for file in self._files] if self._is_local else cached_commit(self._path)
+        return [_stamp(file) for file in self._files] if self._is_local else _cached_folder(self._path)
 
 
 def is_local(path: str) -> bool:
     return os.path.exists(os.path.expanduser(path))
 
 
-def cached_commit(name: str) -> str | None:
-    """The commit of a repository that the engine has downloaded to Hugging Face's cache. It calls no server."""
+def _cached_folder(name: str) -> str | None:
+    """The snapshot of a repository that the engine has downloaded to Hugging Face's cache. It calls no server."""
     try:
         file = try_to_load_from_cache(name, "adapter_config.json")
     except (OSError, ValueError):
         return None
-    snapshot = hub_model(file) if isinstance(file, str) else None
-    return snapshot.commit if snapshot else None
+    return os.path.dirname(file) if isinstance(file, str) else None
 
 
 def _stamp(file: Path) -> _Stamp | None:

@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 
 from .background import in_background
-from .fingerprint import HubModel, fingerprint, hub_model, model_files
+from .fingerprint import fingerprint, hub_model, is_snapshot, model_files
 from .weights import Evidence
 
 # The kernel takes the times of files from a clock that lags by up to one tick.
@@ -22,14 +22,14 @@ _SMALL_MODEL_SECONDS = 0.1
 _logger = logging.getLogger("quarry_store.keys")
 
 
-def examine_in_background(models: Sequence[str | HubModel], loaded_after: float) -> Future[Evidence]:
+def examine_in_background(models: Sequence[str], loaded_after: float) -> Future[Evidence]:
     """Starts `examine`. A short wait lets a small model share from its first request."""
     future = in_background(partial(examine, models, loaded_after))
     wait([future], _SMALL_MODEL_SECONDS)
     return future
 
 
-def examine(models: Sequence[str | HubModel], loaded_after: float) -> Evidence:
+def examine(models: Sequence[str], loaded_after: float) -> Evidence:
     """Identifies a model and its draft models, each by its commit on Hugging Face or by its fingerprint.
 
     The engine has read none of their files before the Unix time `loaded_after`.
@@ -40,11 +40,9 @@ def examine(models: Sequence[str | HubModel], loaded_after: float) -> Evidence:
     return Evidence("+".join(it.content for it in found))
 
 
-def _examine(model: str | HubModel, loaded_after: float) -> Evidence:
-    if isinstance(model, HubModel):
-        return Evidence(f"{model.name}@{model.commit}")
-    if snapshot := hub_model(model):
-        return _examine(snapshot, loaded_after)
+def _examine(model: str, loaded_after: float) -> Evidence:
+    if (snapshot := hub_model(model)) and is_snapshot(model):
+        return Evidence(f"{snapshot.name}@{snapshot.commit}")
 
     began = time.monotonic()
     try:

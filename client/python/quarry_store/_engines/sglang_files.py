@@ -9,14 +9,13 @@ import re
 import socket
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, wait
-from pathlib import Path
 from typing import Any
 
 import psutil
 from huggingface_hub import constants
 
 from .background import in_background
-from .fingerprint import HubModel, hub_model, model_files
+from .fingerprint import cached_repository, hub_model, is_snapshot, model_files
 from .model_files import examine
 from .sglang_config import file_arguments
 from .sglang_ranks import Ranks
@@ -131,20 +130,20 @@ def _on_each_host(ranks: Ranks, topic: str, work: Callable[[], Evidence]) -> Fut
 
 def _examine(models: Sequence[Location], download_dir: str | None) -> Evidence:
     launched_at = _launch_time()
-    caches = [Path(cache).expanduser() for cache in (download_dir, constants.HF_HUB_CACHE) if cache]
-    sources: list[str | HubModel] = []
+    caches = [cache for cache in (download_dir, constants.HF_HUB_CACHE) if cache]
+    sources: list[str] = []
     for name, revision in models:
         is_local = os.path.exists(os.path.expanduser(name))
-        snapshots = set() if is_local else _possible_snapshots(name, revision or "main", caches, launched_at)
+        snapshots = [] if is_local else _possible_snapshots(name, revision or "main", caches, launched_at)
         if len(snapshots) > 1:
             return Evidence(gap=f"It may have loaded any of several cached commits of {name!r}. Restart it.")
         sources.append(snapshots.pop() if snapshots else name)
     return examine(sources, launched_at)
 
 
-def _possible_snapshots(name: str, revision: str, caches: Sequence[Path], launched_at: float) -> set[HubModel]:
-    """The commits that the server may have loaded. SGLang follows the cache's own ref, and calls no server."""
-    repositories = [cache / f"models--{name.replace('/', '--')}" for cache in caches]
+def _possible_snapshots(name: str, revision: str, caches: Sequence[str], launched_at: float) -> list[str]:
+    """The folders that the server may have loaded. SGLang follows the cache's own ref, and calls no server."""
+    repositories = [cached_repository(cache, name) for cache in caches]
     if _COMMIT.fullmatch(revision):
         folders = [repository / "snapshots" / revision for repository in repositories]
     else:
@@ -153,7 +152,9 @@ def _possible_snapshots(name: str, revision: str, caches: Sequence[Path], launch
         # The server's own download writes the ref too. That is no doubt while the cache has only one commit.
         if any(ref.stat().st_ctime >= launched_at - _TICK_SECONDS for ref in refs.values()):
             folders = [folder for repository in repositories for folder in repository.glob("snapshots/*")]
-    return {model for folder in folders if model_files(str(folder)) and (model := hub_model(str(folder)))}
+    # Two caches have the same files for a commit, unless one was altered.
+    paths = filter(model_files, map(str, folders))
+    return list({hub_model(path) if is_snapshot(path) else path: path for path in paths}.values())
 
 
 def _launch_time() -> float:

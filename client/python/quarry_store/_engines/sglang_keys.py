@@ -42,9 +42,11 @@ class Keys:
     ) -> None:
         self._run = run
         self._server = Server.attach(kv_pool, has_run=run is not None)
+        served_name = self._server.serving.served_model_name or ""
         parts = {
+            "name": self._server.name,
             # SGLang appends the page format to the served name.
-            "name": config.model_name,
+            "format": (config.model_name or "").removeprefix(served_name).lstrip("-"),
             **self._server.parts,
             "pages": pages,
             "pp": [config.pp_rank, config.pp_size],
@@ -74,7 +76,7 @@ class Keys:
                 "training_run": self._run if has_version else None,
                 "location": self._server.location if sharing.is_named else None,
             }
-            group = json.dumps(["sglang", self._server.serving.served_model_name, sharing.weights, *names.values()])
+            group = json.dumps(["sglang", self._server.name, sharing.weights, *names.values()])
             if tag := self._server.failed_clears.get(group):
                 sharing = Sharing(f"private:{tag}", is_private=True, why_private=_CLEAR_AGAIN)
             return Scope(f"sglang/{self._identity.digest(sharing, **names).hex()}", group)

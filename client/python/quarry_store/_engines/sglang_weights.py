@@ -59,6 +59,9 @@ class Server:
 
         arguments = {**get_context().resolved_server_args_dict(), "loras": get_lora().lora_paths}
         self.parts = describe(arguments, self._runners())
+        # The default name is the model's path, which must not separate equal folders.
+        name: str | None = self.serving.served_model_name
+        self.name = None if name == arguments["model_path"] else name
         self.location = repr(locations(arguments))
         self._has_outside_experts = _has_outside_experts(arguments)
 

@@ -5,9 +5,10 @@ import re
 from concurrent.futures import Future
 from typing import Any
 
+from huggingface_hub import constants
 from vllm.v1.engine.core import EngineCore
 
-from .fingerprint import HubModel
+from .fingerprint import cached_repository
 from .model_files import examine_in_background
 from .tensor_sums import of_all_ranks, sum_tensors
 from .vllm_identity import draft_of
@@ -39,13 +40,16 @@ def locations(config: Any) -> list[list[str | None]]:
 
 def examine_files(config: Any) -> Future[Evidence]:
     """The evidence of the weights that an engine with this `VllmConfig` has just loaded."""
-    sources: list[str | HubModel] = []
+    sources: list[str] = []
     for model, load in _models(config):
         if load.load_format not in _FILE_LOADERS:
             return _known(Evidence(gap=f"The loader {load.load_format!r} reads no local folder.", allows_name=True))
         # Online, vLLM resolves the revision once. Offline, it replaces the name by a path in the cache.
-        commit = getattr(model.revision, "resolved", None)
-        sources.append(HubModel(model.model, commit) if commit else model.model_weights or model.model)
+        if commit := getattr(model.revision, "resolved", None):
+            repository = cached_repository(load.download_dir or constants.HF_HUB_CACHE, model.model)
+            sources.append(str(repository / "snapshots" / commit))
+        else:
+            sources.append(model.model_weights or model.model)
 
     configured_at = _CONFIGURED_AT.match(config.instance_id)
     if configured_at is None:

@@ -42,6 +42,7 @@ _HARMLESS_RPCS = {
     # Saving the weights, and connecting to a trainer.
     *("init_weight_transfer_engine", "save_sharded_state", "save_tensorized_model", "shutdown_weight_transfer_engine"),
 }
+_UPDATE_RPCS = {"finish_weight_update", "reload_weights", "update_weights"}
 _SLEEP_LEVELS_THAT_KEEP_WEIGHTS = (0, 1)
 _ADVICE = Advice(
     to_name='Set Quarry\'s setting "salt" to a name for the weights, and change it whenever they change.',
@@ -78,6 +79,8 @@ class Keys:
         self.holds_kv = False
         """Whether the engine has seen a request since its caches were last reset."""
         self.loras = Loras()
+        if logging.getLogger("vllm").isEnabledFor(logging.DEBUG):
+            _logger.setLevel(logging.DEBUG)
         self._identity = Identity(label, parts)
         self._location = repr(locations(config))
         self.weights = Weights(examine_files(config), _ADVICE, is_named=bool(self._salt), has_run=bool(self._run))
@@ -107,6 +110,8 @@ class Keys:
             self._sum()
         self._cause = f"after the call {method!r}"
         self.weights.begin_update(self.version, holds_kv=self.holds_kv)
+        if method in _UPDATE_RPCS:
+            self.weights.forget_start()
 
     def doubt(self, event: str) -> None:
         """An event suggests that a trainer has written to the model by itself."""
@@ -202,6 +207,7 @@ def _set_version(call: Call) -> None:
         if keys.version != call.arguments["weight_version"]:
             keys.version = call.arguments["weight_version"]
             keys.doubt("a new version")
+            keys.weights.forget_start()
 
 
 @HOOKS.before(_CORE, "reset_prefix_cache")

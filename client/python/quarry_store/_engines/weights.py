@@ -95,6 +95,10 @@ class Weights:
             # An equal sum could not show that the call has kept the weights.
             self._tensors = self._loaded_tensors = None
 
+    def forget_start(self) -> None:
+        """The user has declared an update. Its replicas may have started from other files, so only a sum joins them."""
+        self._loaded_tensors = None
+
     def doubt(self, *, holds_kv: bool) -> None:
         """The weights may have changed without a call that the adapter sees."""
         self.may_have_changed = self._is_in_doubt = True

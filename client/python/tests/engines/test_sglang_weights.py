@@ -27,6 +27,7 @@ from quarry_store._engines.sglang_ranks import Ranks
 from quarry_store._engines.weights import Evidence
 from sglang_engine import Engine, Start, starter
 from sglang_models import PAGE
+from support import link_blobs
 
 OLD, NEW = "1" * 40, "2" * 40
 EXPERTS = "--load-format expert_pack"
@@ -60,7 +61,8 @@ def write_weights(folder: str, content: bytes = b"weights") -> None:
 
 def download(commit: str, name: str = "dummy", cache: str = "hub") -> None:
     """Leaves in a cache what a download of the branch `main` does."""
-    write_weights(f"{cache}/models--{name}/snapshots/{commit}")
+    write_weights(snapshot := f"{cache}/models--{name}/snapshots/{commit}")
+    link_blobs(Path(snapshot))
     Path(f"{cache}/models--{name}/refs").mkdir(exist_ok=True)
     Path(f"{cache}/models--{name}/refs/main").write_text(commit)
 
@@ -99,6 +101,13 @@ def test_a_repository_counts_by_its_cached_commit(start: Start, flags: str, name
     download(OLD, cache=cache)
     assert engine(OLD).store()
     assert [found(engine(commit)) for commit in (NEW, OLD)] == [0, 6]
+
+
+def test_a_repository_that_was_altered_in_the_cache_does_not_share_with_its_commit(start: Start) -> None:
+    download(OLD)
+    assert start().store()
+    write_weights(f"hub/models--dummy/snapshots/{OLD}", b"fine-tuned")
+    assert found(start()) == 0
 
 
 def test_a_pinned_commit_shares_with_the_branch_that_had_it(start: Start) -> None:

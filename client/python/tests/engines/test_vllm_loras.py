@@ -10,6 +10,7 @@ from vllm.config import LoRAConfig
 from vllm.lora.request import LoRARequest
 from vllm.v1.request import Request
 
+from support import link_blobs
 from vllm_rig import CHUNK_TOKENS, Engine, Start, folder, start
 
 __all__ = ["folder", "start"]
@@ -107,6 +108,7 @@ def test_the_commit_names_a_lora_from_a_hub(serve: Start, tmp_path: Path, monkey
     def reused(commit: str) -> int | None:
         def download(_: LoRARequest) -> bool:
             train(repository / "snapshots" / commit, b"weights")
+            link_blobs(repository / "snapshots" / commit)
             (repository / "refs/main").write_text(commit)
             return True
 

@@ -177,6 +177,21 @@ def test_a_call_that_keeps_the_weights_keeps_the_sharing(start: Start, caplog: p
     assert "shares no blocks" not in caplog.text
 
 
+@pytest.mark.parametrize("declare", ["reload_weights", "a version"])
+def test_a_replica_that_started_with_the_new_weights_shares_once_it_is_updated_to_them(
+    start: Start, tmp_path: Path, declare: str
+) -> None:
+    updated = start()
+    with loading(1):
+        restarted = start(path=write_model(tmp_path / "checkpoint", b"new"))
+    for engine in (updated, restarted):
+        engine.core.collective_rpc(declare if declare == "reload_weights" else "a_method_of_an_extension")
+        engine.write(1)
+        if declare == "a version":
+            engine.core.set_weight_version("1")
+    assert [updated.run(), restarted.run()] == [0, HIT]
+
+
 def test_a_new_version_shows_an_update_that_was_not_seen(start: Start) -> None:
     def reused(weights: int) -> int | None:
         engine = start()

@@ -1,6 +1,5 @@
 """SGLang serves a real model with Quarry as its storage tier. `tools/test-python --model` runs these tests."""
 
-import os
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
@@ -10,6 +9,7 @@ import pytest
 
 import quarry_store
 from server import Answer, Server, documented, serve
+from support import link_blobs
 from weights import download, write_twin
 
 pytestmark = pytest.mark.timeout(3600)
@@ -73,10 +73,10 @@ def test_other_weights_at_the_same_path_have_their_own_pages_until_they_are_clea
         assert server.ask(PROMPT) == Answer(tokens, LOADED)
 
 
-def test_pages_survive_a_restart_and_equal_replicas_share_after_an_update(
-    start: Start, original: Path, twin: Path, tokens: list[int], tmp_path: Path
+def test_a_folder_hits_at_any_path_and_equal_replicas_share_after_an_update(
+    start: Start, cluster: Path, original: Path, twin: Path, tokens: list[int], tmp_path: Path
 ) -> None:
-    with start(original) as server:
+    with serve(shutil.copytree(original, tmp_path / "elsewhere"), cluster) as server:
         assert server.ask(PROMPT) == Answer(tokens, LOADED)
         server.post("/update_weights_from_disk", model_path=str(twin), weight_version="2")
         assert server.ask(PROMPT) == Answer(tokens, 0)
@@ -105,7 +105,7 @@ def test_a_model_from_the_hub_shares_by_its_commit_also_after_a_detach(
     monkeypatch.setenv("HF_HUB_CACHE", str(tmp_path))
 
     def start_at(commit: str, model: Path) -> AbstractContextManager[Server]:
-        shutil.copytree(model, repository / "snapshots" / commit, copy_function=os.symlink)
+        link_blobs(shutil.copytree(model, repository / "snapshots" / commit))
         (repository / "refs/main").write_text(commit)
         return serve("acme/chat", cluster)
 

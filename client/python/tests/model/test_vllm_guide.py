@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 import quarry_store
+from support import link_blobs
 from vllm_server import ENVIRONMENT, Answer, Server, documented_transfer, serve_as_documented
 from weights import MODEL, download, write_twin
 
@@ -64,10 +65,10 @@ def test_a_model_from_the_hub_hits_until_its_branch_moves(
     cluster: Path, model: Path, twin: Path, tmp_path: Path
 ) -> None:
     cold = ask_once(cluster, MODEL)
-    repository = shutil.copytree(model.parents[1], tmp_path / model.parents[1].name)
+    repository = shutil.copytree(model.parents[1], tmp_path / model.parents[1].name, symlinks=True)
     assert_like(ask_once(cluster, MODEL, HF_HUB_CACHE=str(tmp_path)), cold, cached_tokens=HIT)
 
-    shutil.copytree(twin, repository / "snapshots" / ("b" * 40))
+    link_blobs(shutil.copytree(twin, repository / "snapshots" / ("b" * 40)))
     (repository / "refs/main").write_text("b" * 40)
     assert_like(ask_once(cluster, MODEL, HF_HUB_CACHE=str(tmp_path)), cold, cached_tokens=0)
 
