@@ -740,8 +740,7 @@ async fn mutated_origin_requests_neither_replace_nor_delete_an_object() {
     let find = v1::FindAbsentRequest { namespace, keys: vec![key.clone(), "absent".into()] };
     send_with_mutants(node, "/quarry.v1.Origins/FindAbsent", &find, seed).await;
     send_with_mutants(node, "/quarry.v1.Origins/AbortUpload", &v1::AbortUploadRequest { target }, seed).await;
-    let delete =
-        v1::DeleteOriginRequest { namespace, key, etag: "other".to_owned(), not_after_ms, ..Default::default() };
+    let delete = v1::DeleteOriginRequest { namespace, key, etag: "other".to_owned(), not_after_ms };
     send_with_mutants(node, "/quarry.v1.Origins/DeleteOrigin", &delete, seed).await;
 
     assert_object_is_unchanged(&fixture, &objects, stat).await;

@@ -132,7 +132,8 @@ impl Recorded {
             assert_eq!(stat.content_type.as_deref(), object["content_type"].as_str(), "{key}");
             assert_eq!(stat.metadata.get("step"), object["metadata"]["step"].as_str(), "{key}");
             let in_origin = fs::read(self.cluster.origin_folder().join(name).join(key)).ok();
-            assert!(in_origin == (state == UploadState::Uploaded).then(|| bytes(object)), "the origin's {key} differs");
+            let uploaded = if state == UploadState::Uploaded { Some(bytes(object)) } else { None };
+            assert!(in_origin == uploaded, "the origin's {key} differs");
         }
     }
 }
