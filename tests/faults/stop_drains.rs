@@ -1,7 +1,7 @@
 //! Checks that a data node with `cache.drain_timeout` keeps the cache through its stop, and never waits in vain.
 
 use crate::duplicates::ready;
-use quarry_client::{Namespace, Pin};
+use quarry_client::{Namespace, NamespaceSpec, Pin};
 use quarry_tests::{Member, Signal, TestCluster, cluster::create_namespace, seed::pattern, soon};
 use quarry_wire::key::Key;
 use std::{cell::Cell, time::Duration};
@@ -10,6 +10,8 @@ const REGION_BYTES: u64 = 32 << 20;
 const VALUE_BYTES: usize = 250_000;
 /// Half of what three nodes hold: each has 16 extents with room for 7 values.
 const VALUES: u64 = 3 * 16 * 7 / 2;
+/// The values of each namespace in the tests with disk tiers.
+const TIERED: u64 = 10;
 
 /// The harness fails a stop that takes 30 s, so no test passes by waiting for a `timeout` of minutes.
 async fn start(timeout: &str) -> TestCluster {
@@ -139,10 +141,63 @@ async fn a_drain_ends_at_a_second_signal_and_is_skipped_without_a_leader() {
     assert_logged(&cluster, other, "drain skipped");
 }
 
+/// Two data nodes with disk tiers, of which the first holds [`TIERED`] values in each of the returned namespaces. The
+/// second namespace is `memory_only`.
+async fn with_disk_tiers() -> (TestCluster, [Namespace; 2]) {
+    let settings = [("cache.drain_timeout", "4m"), ("cache.size", "64MiB"), ("cache.memory_only", r#"["private"]"#)];
+    let cluster = TestCluster::start_configured(&settings, |spec| {
+        (spec.metas, spec.raft.shards, spec.region_bytes) = (1, 1, vec![REGION_BYTES]);
+        (spec.heartbeat_ms, spec.node_silence_ms) = (200, 120_000);
+    })
+    .await;
+    let client = cluster.patient_client().await;
+    let mut private = NamespaceSpec::cache("private");
+    private.copies = 1;
+    let namespaces = [create_namespace(&client, 1, None).await, client.create_namespace(private).await.unwrap()];
+    cluster.raft_admin(&["node", "drain", "102", "--wait", "60s"]).await.expect_success();
+    for values in &namespaces {
+        for index in 0..TIERED {
+            values.put(format!("value-{index}"), pattern(index, VALUE_BYTES)).await.unwrap();
+        }
+    }
+    cluster.raft_admin(&["node", "drain", "102", "--undo"]).await.expect_success();
+    (cluster, namespaces)
+}
+
+async fn assert_kept(values: &Namespace) {
+    for index in 0..TIERED {
+        soon("the value is read", async || {
+            let value = values.fresh().get(format!("value-{index}")).await.ok()??;
+            assert!(value.bytes == pattern(index, VALUE_BYTES), "value {index} is wrong");
+            Some(())
+        })
+        .await;
+    }
+}
+
 #[tokio::test]
-async fn a_node_with_a_disk_tier_does_not_drain() {
-    let settings = [("cache.drain_timeout", "4m"), ("cache.size", "64MiB")];
-    let mut cluster = TestCluster::start_configured(&settings, |spec| spec.metas = 1).await;
-    let (node, _pin) = pinned_node(&cluster).await;
+async fn a_node_with_a_disk_tier_drains_only_what_its_disk_does_not_keep() {
+    let (mut cluster, [on_disk, memory_only]) = with_disk_tiers().await;
+    let node = Member::Data(101);
     assert!(cluster.kill(node, Signal::TERM).await.unwrap().unwrap().success());
+    assert_kept(&memory_only).await;
+    assert!(on_disk.fresh().get("value-0").await.unwrap().is_none(), "a value on disk has taken another node's memory");
+
+    cluster.restart(node).unwrap();
+    assert_kept(&on_disk).await;
+}
+
+#[tokio::test]
+async fn a_node_whose_disk_tier_has_failed_drains_everything() {
+    let (mut cluster, namespaces) = with_disk_tiers().await;
+    let node = Member::Data(101);
+    std::fs::remove_file(cluster.log_file(node).with_file_name("data/cache/ring")).unwrap();
+    soon("health names the disk", async || {
+        cluster.raft_admin(&["health"]).await.stdout.contains("the disk tier of data node 101").then_some(())
+    })
+    .await;
+    assert!(cluster.kill(node, Signal::TERM).await.unwrap().unwrap().success());
+    for values in &namespaces {
+        assert_kept(values).await;
+    }
 }

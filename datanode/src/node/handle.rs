@@ -114,14 +114,17 @@ impl DataNode {
         }
     }
 
-    /// Has the cluster move this node's `cache` values to other nodes, and waits for that at most for `limit`. The node
-    /// stays ready, but gets no new values any more, so [`DataNode::shutdown`] must follow. Safe to cancel.
+    /// Has the cluster move the `cache` values that no disk keeps to other nodes, and waits for that until `limit` has
+    /// passed. The node gets no new values any more, so [`DataNode::shutdown`] must follow. Safe to cancel.
     pub async fn drain_before_stop(&self, limit: Duration) {
         let stop = v1::AnnounceStopRequest { node: self.id.0, regions: self.heartbeats.incarnations() };
-        // A disk tier keeps the values through the restart, and a drained node would not write to it.
-        if limit.is_zero() || self.heartbeats.tier.is_some() || stop.regions.is_empty() {
+        if limit.is_zero() || stop.regions.is_empty() {
             return;
         }
+        let began = Instant::now();
+        // The disk goes first: it takes no room from the other nodes, and the leaders do not write to a drained node.
+        self.write_to_disk().await;
+        let limit = limit.saturating_sub(began.elapsed());
         Box::pin(stop_drain::run(self.heartbeats.cluster.metas(), &stop, limit)).await;
     }
 
@@ -129,9 +132,7 @@ impl DataNode {
     /// deregisters, and closes every endpoint and the journal.
     pub async fn shutdown(mut self) {
         self.store.begin_stop();
-        if let Some(tier) = &self.heartbeats.tier {
-            tier.write_before_stop().await;
-        }
+        self.write_to_disk().await;
         self.drain.cancel();
         if timeout(DRAIN_MAX, &mut self.server).await.is_err() {
             tracing::warn!("calls still in flight at shutdown");
@@ -149,6 +150,14 @@ impl DataNode {
             tracing::warn!(%error, "the journal was not closed");
         }
         tracing::info!(node = %self.id, "data node stopped");
+    }
+
+    /// With a disk tier, refuses new grants and waits while the values that are only in memory are written.
+    async fn write_to_disk(&self) {
+        if let Some(tier) = &self.heartbeats.tier {
+            self.store.begin_stop();
+            tier.write_before_stop().await;
+        }
     }
 }
 

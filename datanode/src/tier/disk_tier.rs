@@ -268,21 +268,32 @@ impl DiskTier {
     }
 
     /// Announces the stop in the next heartbeats, so that the leaders spill the values that are only in memory. Waits
-    /// until they have finished or gone quiet, the disk is slow or closed, or `stop_timeout` has passed.
+    /// until they have finished or gone quiet, the disk is slow or closed, or `stop_timeout` has passed. A further
+    /// call waits only if this one was cancelled.
     pub(crate) async fn write_before_stop(&self) {
         let began = Instant::now();
-        self.shared.lock().stop_id = NonZeroU64::new(entropy::key().max(1));
+        {
+            let mut shared = self.shared.lock();
+            if shared.spill_progress.has_ended {
+                return;
+            }
+            shared.stop_id = shared.stop_id.or_else(|| NonZeroU64::new(entropy::key().max(1)));
+        }
+        if !self.wait_for_spills(began).await {
+            tracing::warn!("the node stops although some of its values may not be on disk");
+        }
+        self.shared.lock().spill_progress.has_ended = true;
+    }
+
+    /// Returns whether the spills of the stop are complete.
+    async fn wait_for_spills(&self, began: Instant) -> bool {
         while began.elapsed() < self.config.stop_timeout
             && matches!(self.status().state(), State::Working | State::Full)
         {
             {
                 let shared = self.shared.lock();
                 if shared.spill_progress.is_complete() {
-                    // The shards are done, but the last write has failed, so the warning below still applies.
-                    if shared.write_problem.is_some() {
-                        break;
-                    }
-                    return;
+                    return shared.write_problem.is_none();
                 }
                 if shared.running.is_empty() && shared.last_write.max(began).elapsed() >= STOP_SILENCE {
                     break;
@@ -290,7 +301,7 @@ impl DiskTier {
             }
             sleep(POLL).await;
         }
-        tracing::warn!("the node stops although some of its values may not be on disk");
+        false
     }
 }
 

@@ -70,6 +70,8 @@ pub(super) struct SpillProgress {
     pub(super) finished_shards: BTreeSet<u32>,
     /// The number of all shards. `None` until a meta node has replied to a heartbeat.
     pub(super) shard_count: Option<usize>,
+    /// Whether the node has stopped waiting, although the spills may be incomplete.
+    pub(super) has_ended: bool,
 }
 
 impl SpillProgress {

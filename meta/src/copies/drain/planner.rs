@@ -25,7 +25,7 @@ use bytes::Bytes;
 use futures::future::{join_all, try_join_all};
 use parking_lot::Mutex;
 use quarry_meta_state::{
-    Shard,
+    Directory, Shard,
     lending::IncomingExtent,
     shard::{
         ShardCommand, ShardOutcome,
@@ -151,7 +151,10 @@ impl DrainPlanner {
         let this = Arc::clone(self);
         let scan = move || {
             let shard = this.context.shard();
-            shard.hosted.frozen().drain_backlog(&silent, |slab| shard.leases.of(slab).last_used)
+            let state = shard.hosted.frozen();
+            // The directory is read second. Otherwise a stop that begins in between would count as an operator's drain.
+            let stopping = this.context.groups.directory.read(Directory::stopping_nodes);
+            state.drain_backlog(&silent, &stopping, |slab| shard.leases.of(slab).last_used)
         };
         // The task is cancelled only when the runtime shuts down.
         spawn_blocking(scan).await.unwrap_or_default()

@@ -42,13 +42,14 @@ pub(super) async fn progress(
     let region = state.region(RegionId { node, index: RegionIndex(0) });
     let incarnation = region.filter(|it| it.up).map(|it| it.incarnation.into());
     let silent = liveness.unusable_nodes(&groups.directory, &[]);
+    let stopping = groups.directory.read(Directory::stopping_nodes);
     let mut disk_move = None;
     if request.move_disk {
         let obstacle = shard.tier.moves.request(node);
         disk_move = Some(describe_move(state.disk_usage(node), obstacle));
     }
     // The count scans the shard, which would block the runtime, so it runs on a clone of the state.
-    let remaining = spawn_blocking(move || state.remaining_on(node, &silent)).await;
+    let remaining = spawn_blocking(move || state.remaining_on(node, &silent, &stopping)).await;
     let remaining = remaining.map_err(|_| refusals::not_ready("the node is stopping", refusals::RETRY))?;
     let tally = shard.drains.of(term, node);
     Ok(v1::DrainProgressReply {

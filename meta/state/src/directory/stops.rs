@@ -6,12 +6,19 @@
 use super::{Directory, Standing};
 use crate::invariant::{Invariant, Violation};
 use quarry_wire::ids::{Incarnation, NodeId, RegionId};
+use std::collections::BTreeSet;
 
 impl Directory {
     /// Whether `node` has announced itself and has `standing`.
     #[must_use]
     pub fn has_standing(&self, node: NodeId, standing: Standing) -> bool {
         self.node(node).is_some_and(|stored| stored.standing == standing)
+    }
+
+    /// The nodes that drain themselves before a stop.
+    #[must_use]
+    pub fn stopping_nodes(&self) -> BTreeSet<NodeId> {
+        self.nodes().filter(|node| node.standing == Standing::Stopping).map(|node| node.id).collect()
     }
 
     /// Whether `region` is up in `incarnation`.

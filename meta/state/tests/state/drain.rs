@@ -70,7 +70,7 @@ impl Drain {
     }
 
     fn remaining(&self, node: u64) -> Remaining {
-        self.bench.shard.remaining_on(NodeId(node), &BTreeSet::new())
+        self.bench.shard.remaining_on(NodeId(node), &BTreeSet::new(), &BTreeSet::new())
     }
 
     fn run_job(&mut self, job: &Job) {
@@ -87,7 +87,7 @@ impl Drain {
     fn pass(&mut self) -> Vec<Step> {
         let uses = self.last_used.clone();
         let last_used = |slab| uses.get(&slab).copied().unwrap_or_default();
-        let mut backlog = self.bench.shard.drain_backlog(&BTreeSet::new(), last_used);
+        let mut backlog = self.bench.shard.drain_backlog(&BTreeSet::new(), &BTreeSet::new(), last_used);
         for OpenGrant { grant, fill } in backlog.open.clone() {
             self.bench.apply(ShardCommand::Seal { grant, fill });
         }
@@ -273,7 +273,7 @@ fn a_second_copy_moves_only_into_spare_memory() {
     it.drain(1);
     assert_eq!(it.pass(), [Step::Leave(Obstacle::NoRoom)]);
     assert_eq!((it.remaining(1).values, it.remaining(1).last), (u64::from(SLOTS), 0));
-    assert_eq!(it.bench.shard.remaining_on(NodeId(1), &[NodeId(2)].into()).last, u64::from(SLOTS));
+    assert_eq!(it.bench.shard.remaining_on(NodeId(1), &[NodeId(2)].into(), &BTreeSet::new()).last, u64::from(SLOTS));
 }
 
 #[test]

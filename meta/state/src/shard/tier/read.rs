@@ -26,6 +26,12 @@ impl Shard {
         if is_marker(&key.key) || self.tier.readable_place(&self.memory, entry).is_some() { Some(entry) } else { None }
     }
 
+    /// The node whose disk has the value of `key`, if that disk works. The node may be draining.
+    pub(in crate::shard) fn online_disk_with(&self, key: &ValueKey) -> Option<NodeId> {
+        let node = self.tier.entries.get(key)?.place?.node;
+        self.tier.disks.get(&node)?.is_online.then_some(node)
+    }
+
     /// Whether values can be written to the disk of `node`, and loaded into its memory.
     #[must_use]
     pub fn is_disk_usable(&self, node: NodeId) -> bool {

@@ -27,7 +27,7 @@ pub struct CacheSection {
     /// How long an orderly stop may take to write the values that are only in memory.
     #[serde(deserialize_with = "span::deserialize")]
     pub stop_timeout: Option<Duration>,
-    /// How long a stopping node without a disk tier may take to move its values to other nodes; 0s means no drain.
+    /// How long a stopping node may take to move the values that no disk keeps to other nodes; 0s means no drain.
     #[serde(deserialize_with = "span::deserialize")]
     pub drain_timeout: Option<Duration>,
     /// The namespaces that never go to this node's disk.

@@ -2,10 +2,13 @@
 //!
 //! The leader calls [`Shard::drain_backlog`] at the start of each pass, and hands the [`Backlog`] to `planner.rs`.
 //! [`Shard::remaining_on`] reports a drain's progress.
+//!
+//! A *stopping* node drains itself, and is expected back with its disk tier. Both leave out the values that a disk keeps
+//! through that restart.
 
 use super::Job;
 use crate::shard::{
-    Shard, ValueRef,
+    Shard, ValueKey, ValueRef,
     eviction::view::SlabView,
     memory::holdings::Memory,
     writes::grants::{Phase, Slab, Slot},
@@ -90,20 +93,40 @@ pub struct Remaining {
 impl Shard {
     /// Counts what `node` still holds. A copy on a `silent` node does not keep a value.
     #[must_use]
-    pub fn remaining_on(&self, node: NodeId, silent: &BTreeSet<NodeId>) -> Remaining {
-        remaining_on(&self.slab_view(), node, silent)
+    pub fn remaining_on(&self, node: NodeId, silent: &BTreeSet<NodeId>, stopping: &BTreeSet<NodeId>) -> Remaining {
+        remaining_on(&self.slab_view(), node, silent, |slab, slot| self.is_left_to_disk(slab, slot, stopping))
     }
 
     /// Collects the `cache` values on draining nodes. `last_used` returns a slab's last use as known to the leader.
     /// If one of them has no other copy, this also ranks all slabs of the shard, as victims that could make room.
     #[must_use]
-    pub fn drain_backlog(&self, silent: &BTreeSet<NodeId>, last_used: impl Fn(Ordinal) -> LogTime) -> Backlog {
-        drain_backlog(&self.slab_view(), silent, last_used)
+    pub fn drain_backlog(
+        &self,
+        silent: &BTreeSet<NodeId>,
+        stopping: &BTreeSet<NodeId>,
+        last_used: impl Fn(Ordinal) -> LogTime,
+    ) -> Backlog {
+        drain_backlog(&self.slab_view(), silent, last_used, |slab, slot| self.is_left_to_disk(slab, slot, stopping))
+    }
+
+    /// Whether the value in a committed slot need not move: only stops drain its holders, and a disk keeps it. A pinned
+    /// value moves all the same, because its readers need it in memory.
+    fn is_left_to_disk(&self, slab: &Slab, slot: SlotIndex, stopping: &BTreeSet<NodeId>) -> bool {
+        let key = || ValueKey::new(slab.grant.namespace, slab.records[&slot].key.clone());
+        holders_of(slab, slot).any(|node| stopping.contains(&node))
+            && holders_of(slab, slot).all(|node| stopping.contains(&node) || !self.is_drained(node))
+            && !self.pins.holds(ValueRef::new(slab.grant.id.sequence, slot))
+            && self.online_disk_with(&key()).is_some_and(|node| stopping.contains(&node) || self.is_disk_usable(node))
     }
 }
 
 /// Implements [`Shard::remaining_on`].
-fn remaining_on(view: &SlabView<'_>, node: NodeId, silent: &BTreeSet<NodeId>) -> Remaining {
+fn remaining_on(
+    view: &SlabView<'_>,
+    node: NodeId,
+    silent: &BTreeSet<NodeId>,
+    is_left_to_disk: impl Fn(&Slab, SlotIndex) -> bool,
+) -> Remaining {
     let mut remaining = Remaining::default();
     for slab in view.slabs_on([node]) {
         let Some(own) = slab.grant.holders.iter().position(|holder| holder.region.node == node) else { continue };
@@ -113,6 +136,7 @@ fn remaining_on(view: &SlabView<'_>, node: NodeId, silent: &BTreeSet<NodeId>) ->
         }
         for (slot, state) in (0..).map(SlotIndex).zip(slab.slots[own].iter()) {
             match state {
+                Slot::Committed { .. } if is_left_to_disk(slab, slot) => {}
                 Slot::Committed { .. } => {
                     let is_last =
                         !holders_of(slab, slot).any(|other| other != node && stays(view.memory, other, silent));
@@ -131,7 +155,12 @@ fn remaining_on(view: &SlabView<'_>, node: NodeId, silent: &BTreeSet<NodeId>) ->
 }
 
 /// Implements [`Shard::drain_backlog`].
-fn drain_backlog(view: &SlabView<'_>, silent: &BTreeSet<NodeId>, last_used: impl Fn(Ordinal) -> LogTime) -> Backlog {
+fn drain_backlog(
+    view: &SlabView<'_>,
+    silent: &BTreeSet<NodeId>,
+    last_used: impl Fn(Ordinal) -> LogTime,
+    is_left_to_disk: impl Fn(&Slab, SlotIndex) -> bool,
+) -> Backlog {
     let mut backlog = Backlog::default();
     for slab in view.slabs_on(view.memory.drained()).filter(|slab| slab.grant.class == Class::Cache) {
         let present = slab.grant.holders.iter().filter(|holder| view.memory.is_present(holder));
@@ -140,7 +169,8 @@ fn drain_backlog(view: &SlabView<'_>, silent: &BTreeSet<NodeId>, last_used: impl
             continue;
         }
         if !slab.phase.is_live() {
-            add_sources(view.memory, &mut backlog, slab, Recency::of(slab, &last_used), silent);
+            let slots = slab.values().map(|(slot, _)| slot).filter(|slot| !is_left_to_disk(slab, *slot));
+            add_sources(view.memory, &mut backlog, slab, slots, Recency::of(slab, &last_used), silent);
             continue;
         }
         backlog.written.extend(draining);
@@ -160,10 +190,17 @@ fn drain_backlog(view: &SlabView<'_>, silent: &BTreeSet<NodeId>, last_used: impl
     backlog
 }
 
-/// Adds the values of `slab` that have a copy on a draining node, grouped by their holders.
-fn add_sources(memory: &Memory, backlog: &mut Backlog, slab: &Slab, recency: Recency, silent: &BTreeSet<NodeId>) {
+/// Adds the values in these `slots` of `slab` that have a copy on a draining node, grouped by their holders.
+fn add_sources(
+    memory: &Memory,
+    backlog: &mut Backlog,
+    slab: &Slab,
+    slots: impl Iterator<Item = SlotIndex>,
+    recency: Recency,
+    silent: &BTreeSet<NodeId>,
+) {
     let mut by_holders: BTreeMap<BTreeSet<NodeId>, VecDeque<SlotIndex>> = BTreeMap::new();
-    for (slot, _) in slab.values() {
+    for slot in slots {
         by_holders.entry(holders_of(slab, slot).collect()).or_default().push_back(slot);
     }
     by_holders.retain(|holders, _| holders.iter().any(|node| memory.is_drained(*node)));
