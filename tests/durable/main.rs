@@ -14,5 +14,6 @@ mod repair;
 mod restores;
 mod support;
 mod upgrade;
+mod volatile;
 mod voters;
 mod writes;

@@ -151,3 +151,29 @@ async fn copies_move_from_two_full_journals_to_a_new_node() {
     lose_disk(&mut cluster, FIRST).await;
     assert_values(&values, 0..count, BYTES).await;
 }
+
+#[tokio::test]
+async fn copies_that_were_put_on_one_host_degrade_the_cluster_until_repair_has_separated_them() {
+    let (mut cluster, _client, values) = with_a_spare_node(&[("labels.host", "a"), ("repair.rate", "0")]).await;
+    cluster.configure(THIRD, "labels.host", "b").unwrap();
+    cluster.kill(THIRD, Signal::TERM).await.unwrap();
+    cluster.start(TIMEOUT).await.unwrap();
+    soon("health counts the values", async || {
+        let health = cluster.raft_admin(&["health"]).await;
+        (health.code != Some(0) && health.stdout.contains("40 durable values with copies on one host")).then_some(())
+    })
+    .await;
+
+    let meta = cluster.metas()[0];
+    cluster.configure(meta, "repair.rate", "64MiB/s").unwrap();
+    cluster.kill(meta, Signal::TERM).await.unwrap();
+    cluster.start(TIMEOUT).await.unwrap();
+    soon("the other host has the values", async || (journal(&cluster, THIRD).await.pages == VALUES).then_some(()))
+        .await;
+    wait_for_census(&cluster, "the copies are apart", |it| (it.values, it.crowded) == (VALUES, 0)).await;
+    wait_for_pages(&cluster, 2 * VALUES).await;
+    for node in [FIRST, SECOND] {
+        cluster.kill(node, Signal::KILL).await.unwrap();
+    }
+    assert_values(&values, 0..VALUES, BYTES).await;
+}

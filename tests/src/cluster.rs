@@ -85,7 +85,7 @@ impl TestCluster {
         let configure = |local: &LocalCluster| {
             for (key, value) in settings {
                 let is_for_data_nodes =
-                    ["cache.", "fabric.", "journal.", "origin."].iter().any(|it| key.starts_with(it));
+                    ["cache.", "fabric.", "journal.", "labels.", "origin."].iter().any(|it| key.starts_with(it));
                 for member in if is_for_data_nodes { local.data_nodes() } else { local.metas() } {
                     local.configure(member, key, value).unwrap_or_else(|error| panic!("{error}"));
                 }

@@ -29,12 +29,13 @@ pub(crate) fn status(journal: &Journal) -> v1::JournalStatus {
         fault,
         capacity_bytes: status.capacity_bytes,
         live_bytes: status.live_bytes,
-        free_bytes: status.free_bytes,
+        free_bytes: if journal.is_volatile { 0 } else { status.free_bytes },
         reserved_bytes: status.reserved_bytes,
         pages: status.pages,
         damaged: status.damaged,
         written_bytes: status.written_bytes,
         cleaned_bytes: status.cleaned_bytes,
+        is_volatile: journal.is_volatile,
     }
 }
 

@@ -14,11 +14,13 @@ pub struct JournalConfig {
     pub scrub_bytes_per_second: u64,
     /// The memory from which clients read pages of the journal and of origins by RDMA. With 0, they are streamed.
     pub staging_bytes: u64,
+    /// Whether a power cut would empty the folder. The journal then serves its pages, but accepts no new ones.
+    pub is_volatile: bool,
 }
 
 impl Default for JournalConfig {
     fn default() -> Self {
-        Self { capacity_bytes: 64 << 30, scrub_bytes_per_second: 8 << 20, staging_bytes: 128 << 20 }
+        Self { capacity_bytes: 64 << 30, scrub_bytes_per_second: 8 << 20, staging_bytes: 128 << 20, is_volatile: false }
     }
 }
 

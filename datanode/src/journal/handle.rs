@@ -43,6 +43,8 @@ pub struct Journal {
     contents: Arc<Contents>,
     in_flight: Arc<Semaphore>,
     reads: Arc<Semaphore>,
+    /// See [`JournalConfig::is_volatile`].
+    pub(crate) is_volatile: bool,
     /// Records each page that is read, even if its caller has gone.
     pub(crate) read_activity: Arc<Activity>,
     /// Declared before `_thread`, because dropping the last sender stops the thread.
@@ -80,6 +82,7 @@ impl Journal {
             contents,
             in_flight: Arc::new(Semaphore::new(IN_FLIGHT_BYTES_MAX as usize)),
             reads: Arc::new(Semaphore::new(READS_MAX)),
+            is_volatile: config.is_volatile,
             read_activity: Arc::default(),
             requests,
             _thread: Arc::new(ThreadExit(exited.into())),
@@ -89,8 +92,11 @@ impl Journal {
     /// Reserves space for future appends.
     ///
     /// # Errors
-    /// As [`Contents::reserve`].
+    /// [`JournalError::Volatile`], or as [`Contents::reserve`].
     pub fn reserve(&self, payload_bytes: u64, pages: u64) -> Result<Reservation> {
+        if self.is_volatile {
+            return Err(JournalError::Volatile);
+        }
         self.contents.reserve(payload_bytes, pages)
     }
 

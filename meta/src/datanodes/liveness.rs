@@ -37,7 +37,9 @@ impl JournalReport {
     /// The status of a journal that accepts pages while it has room.
     pub(crate) fn writable(&self) -> Option<&v1::JournalStatus> {
         match self {
-            Self::Status(status) if matches!(status.state(), State::Writable | State::Slow) => Some(status),
+            Self::Status(status) if matches!(status.state(), State::Writable | State::Slow) && !status.is_volatile => {
+                Some(status)
+            }
             Self::Status(_) | Self::Pending => None,
         }
     }

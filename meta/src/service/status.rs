@@ -170,6 +170,7 @@ impl StatusReporter {
             shard: state.id().0,
             values: census.values,
             under_replicated: census.under_replicated,
+            crowded: state.crowded_values(),
             waiting: census.waiting,
             lost: census.lost,
             orphans: census.orphans,

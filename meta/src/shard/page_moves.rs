@@ -1,4 +1,4 @@
-//! The running repair jobs that move pages to even out the journals, instead of adding copies.
+//! The running repair jobs that move pages between journals, instead of adding copies.
 //!
 //! Only the leader that started such a job knows its source. When the target offers the new pages, the handler of
 //! `ReportPages` looks the source up here, and proposes that it give up its copies.

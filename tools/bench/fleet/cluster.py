@@ -20,6 +20,7 @@ AS_ADMIN = f"env QUARRY_CLUSTER={CLUSTER_FILE} QUARRY_CREDENTIALS=admin.pem"
 RAFT_ADMIN = f"{AS_ADMIN} raft-admin"
 # The scrub's default rate is small for a real disk, but would take all of a slowed one.
 JOURNAL_ON_DISK = 'journal = { size = "8GiB", scrub_rate = 0 }'
+JOURNAL_IN_MEMORY = 'journal = { size = "1GiB", allow_volatile = true }'
 
 
 class Cluster:
@@ -57,7 +58,7 @@ class Cluster:
                 f"memory = {{ region_bytes = {[mib * MIB] * regions}, populate = false }}",
                 f'fabric.bind = "{self.network.ip(node)}"',
                 f'labels.host = "h{node}"',
-                JOURNAL_ON_DISK if self.disks else 'journal.size = "1GiB"',
+                JOURNAL_ON_DISK if self.disks else JOURNAL_IN_MEMORY,
                 'origin.folder = "../origin"',
                 *(setting.replace("NODE", str(node)) for setting in more),
             ]

@@ -27,8 +27,8 @@ use tokio::time::Instant;
 /// Long enough to copy the largest page between slow disks.
 const JOB_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Has the job's target copy the pages from its source. With `is_move`, the job evens out the journals, so the source
-/// gives up each copy that the target offers.
+/// Has the job's target copy the pages from its source. With `is_move`, the source gives up each copy that the
+/// target offers.
 pub(super) async fn run(shard: &HostedShard, holders: &Holders, job: &Job, is_move: bool) -> Outcome {
     let Route { source, target } = job.route;
     let Some(incarnation) = shard.hosted.read(|state| state.journal_incarnation(target)) else {

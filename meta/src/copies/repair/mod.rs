@@ -1,4 +1,4 @@
-//! Restores the missing copies of durable values, and evens out the journals.
+//! Restores the missing copies of durable values and their spread over hosts and zones, and evens out the journals.
 //!
 //! | module | responsibility |
 //! | --- | --- |

@@ -1,5 +1,5 @@
 //! The task that restores one shard's missing copies: those of durable values first, then those of `cache` values. With
-//! no copy to restore, it moves pages to even out the journals.
+//! no copy to restore, it moves pages to separate copies that share a host or zone, and to even out the journals.
 //!
 //! The meta node starts one task for each shard, active only on its leader. [`Shard::plan_repairs`] selects the copies,
 //! `grace` decides which absent nodes to wait for, `schedule` orders the jobs and `job` executes them. No state is

@@ -70,6 +70,11 @@ pub fn problems(shards: &[DurableShard<'_>], nodes: &[v1::DataNodeStatus]) -> Ve
             "waiting for a holder: start the missing data nodes on their own folders",
         ),
         (sum(|it| it.in_need_of_repair()), "durable value", repair.as_str()),
+        (
+            sum(|it| it.status.crowded),
+            "durable value",
+            "with copies on one host or in one zone: wait for repair, which needs journal space in another and repair.rate above 0",
+        ),
         (sum(|it| it.status.orphans), "orphan", orphans),
     ];
     // The remedies for these counts would be wrong after a rollback.
@@ -136,6 +141,11 @@ pub fn warnings(nodes: &[v1::DataNodeStatus]) -> Vec<String> {
         if it.state() == State::Slow {
             warnings.push(format!("{journal} is slow: move other workloads off its disk"));
         }
+        if it.is_volatile {
+            warnings.push(format!(
+                "{journal} is on a file system in memory, and takes no durable data: move node.data_dir to a disk"
+            ));
+        }
         if is_nearly_full(it) {
             warnings.push(format!(
                 "{journal} has {} left: raise journal.size, free its file system or add data nodes",
@@ -151,7 +161,9 @@ pub fn warnings(nodes: &[v1::DataNodeStatus]) -> Vec<String> {
 }
 
 pub(crate) fn is_nearly_full(journal: &v1::JournalStatus) -> bool {
-    journal.state() != State::Failed && room(journal) < journal.capacity_bytes / 100 * ROOM_PERCENT_MIN
+    journal.state() != State::Failed
+        && !journal.is_volatile
+        && room(journal) < journal.capacity_bytes / 100 * ROOM_PERCENT_MIN
 }
 
 const fn room(journal: &v1::JournalStatus) -> u64 {
@@ -204,6 +216,9 @@ pub fn journal_text(it: &v1::JournalStatus) -> String {
     let mut parts = vec![format!("{} of {}", size(it.live_bytes), size(it.capacity_bytes))];
     if it.state() != State::Writable {
         parts.push(state_name(it.state()).to_owned());
+    }
+    if it.is_volatile {
+        parts.push("volatile".to_owned());
     }
     if it.damaged > 0 {
         parts.push(format!("{} damaged", it.damaged));

@@ -6,14 +6,17 @@ use crate::{
     config::{DataNodeFile, EncryptionSection, MetaFile, NodeSection, Overrides, TlsMode, TlsSection, load, ms},
     descriptors, host_check,
     http::{AdminPort, META, Probe},
-    local::{die_with_parent, origin_folder_of},
+    local::{die_with_parent, folder_of, origin_folder_of},
     logs,
     meta_memory::MetaMemory,
     panics,
     service_manager::ServiceManager,
 };
 use quarry_client::Cluster;
-use quarry_datanode::{DataNode, DataNodeConfig, KeySource, Labels, PortRange, check_room_for_encryption};
+use quarry_datanode::{
+    DataNode, DataNodeConfig, KeySource, Labels, PortRange, check_room_for_encryption,
+    journal::{self, JournalConfig},
+};
 use quarry_encryption::{KeyError, KeyStore, KeyStoreFile};
 use quarry_fabric::{CongestionControl, Provider};
 use quarry_keys::identity::Identity;
@@ -153,6 +156,7 @@ pub async fn datanode(args: &DaemonArgs, log_format: Option<LogFormat>) -> Resul
         None => CongestionControl::from_environment().map_err(|it| format!("{}: {it}", CongestionControl::VARIABLE)),
     };
     let drain_timeout = file.cache.drain_timeout.unwrap_or_default();
+    let allows_volatile = journal.allow_volatile.unwrap_or_else(|| folder_of(&file.node.cluster).is_some());
     let mut config = DataNodeConfig {
         node,
         trust: trust.clone(),
@@ -214,7 +218,12 @@ pub async fn datanode(args: &DaemonArgs, log_format: Option<LogFormat>) -> Resul
     if let Some(remedy) = owner::folder_remedy(&data_dir) {
         warn!(remedy, "the node cannot use all of its folder");
     }
-    let data_node = DataNode::start_with(config, journal.into(), origin.into(), encryption.source())
+    let mut journal = JournalConfig::from(journal);
+    journal.is_volatile = !allows_volatile && journal::is_in_memory(&data_dir.join(journal::FOLDER));
+    if journal.is_volatile {
+        warn!("the journal is on a file system in memory, and takes no durable data: move node.data_dir to a disk");
+    }
+    let data_node = DataNode::start_with(config, journal, origin.into(), encryption.source())
         .await
         .map_err(|error| folder_failure(error, &data_dir))?;
     admin.running(Probe::Data(data_node.probe()));

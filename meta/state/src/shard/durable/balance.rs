@@ -1,4 +1,7 @@
-//! Evens out the data nodes' disks, by moving copies of durable values from full ones to emptier ones.
+//! Moves copies of durable values: apart if they are crowded, and otherwise from full disks to emptier ones.
+//!
+//! A value is *crowded* if two of its copies share a host or zone, although a serving node could separate them. That
+//! happens to the values that are put or repaired while the other hosts are down or full.
 //!
 //! A data node stores each copy as a *page* in its *journal*, a log on its disk. The shard *lists* a page when it
 //! records that the node has that copy. A move, which needs state version 9, has three steps:
@@ -11,7 +14,7 @@
 //! The shard keeps no record of a planned move. If step 3 never happens, the new page is deleted like any surplus copy.
 //!
 //! Moves cannot oscillate. The planner counts listed bytes, which change on both nodes in step 3, and every move leaves
-//! its source at least as full as its target.
+//! its source at least as full as its target, unless it separates copies. No move brings those together again.
 
 use super::{
     PlannedRepair, Report,
@@ -20,16 +23,19 @@ use super::{
 };
 use crate::{
     Feature,
+    directory::SharedDomain,
     shard::{Shard, ShardCommand, Version9Command},
 };
 use quarry_wire::{
     ids::{Incarnation, NodeId},
+    limits::COPIES_MAX,
     page::{Page, PageName},
 };
 use serde::{Deserialize, Serialize};
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
+    iter::once,
 };
 
 /// Only a journal that is at least this full gives up copies.
@@ -81,6 +87,15 @@ pub struct BalanceLimits {
     pub pages_max: usize,
 }
 
+/// The purpose of a plan.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Goal {
+    /// Crowded copies move apart.
+    Separate,
+    /// Full journals pass copies to emptier ones.
+    EvenOut,
+}
+
 /// The pages of a report that take the place of copies on other nodes.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct MovedPages {
@@ -119,7 +134,16 @@ impl Shard {
         self.durable.catalog.bytes_on(node)
     }
 
-    /// Plans this shard's part of the moves that even out the journals. Scans the values only if some can move.
+    /// Counts the crowded values without scanning them, whether or not a journal has room for a move.
+    #[must_use]
+    pub fn crowded_values(&self) -> u64 {
+        let view = self.journal_view();
+        let nodes = self.durable.holders.keys().copied().filter(|node| view.takes_part(*node));
+        view.crowded_spreads(&nodes.collect()).iter().map(|(_, count)| count).sum()
+    }
+
+    /// Plans this shard's part of the moves that separate crowded copies, or if there is none, of those that even out
+    /// the journals. Scans the values only if some can move.
     #[must_use]
     pub fn plan_page_moves(&self, limits: &BalanceLimits) -> Vec<PlannedRepair> {
         if !self.supports(Feature::PageMoves) {
@@ -156,17 +180,55 @@ impl Shard {
 impl JournalView<'_> {
     /// Implements [`Shard::plan_page_moves`].
     fn plan_page_moves(&self, limits: &BalanceLimits, shard_count: u64) -> Vec<PlannedRepair> {
-        // A node takes part once it has reported its whole journal, and not while it is drained.
         let mut journals = limits.journals.clone();
-        journals.retain(|node, _| self.is_recovered(*node) && !self.memory.is_drained(*node));
-        if !is_uneven(&journals) {
-            return Vec::new();
-        }
+        journals.retain(|node, _| self.takes_part(*node));
 
         // A value's spread is its wanted number of copies and the nodes that have one. Many values share a spread, so
         // the spreads show cheaply whether a scan of the values can find a move.
+        let crowded = self.crowded_spreads(&journals.keys().copied().collect()).into_iter().map(|(spread, _)| spread);
+        let plan = self.plan_for(Goal::Separate, crowded, journals.clone(), limits, shard_count);
+        if !plan.is_empty() || !is_uneven(&journals) {
+            return plan;
+        }
         let spreads = self.durable.catalog.spreads().map(|(spread, _)| spread);
-        let movable: BTreeSet<&Spread> = spreads.filter(|it| self.route(it, 0, &journals).is_some()).collect();
+        self.plan_for(Goal::EvenOut, spreads, journals, limits, shard_count)
+    }
+
+    /// A node takes part in moves once it has reported its whole journal, and not while it is drained or faulty.
+    fn takes_part(&self, node: NodeId) -> bool {
+        self.is_recovered(node) && !self.memory.is_drained(node) && !self.is_evacuating(node)
+    }
+
+    /// The spreads whose copies a move between two of `nodes` would separate, each with its number of values.
+    fn crowded_spreads(&self, nodes: &BTreeSet<NodeId>) -> Vec<(&Spread, u64)> {
+        // If any node can separate a value's copies, so can one of a few hosts of its zone. Trying only those keeps the
+        // work small when there are fewer zones than copies, and every spread has to be tried in vain.
+        let mut targets: Vec<NodeId> = Vec::new();
+        for node in nodes {
+            let count = |domain| targets.iter().filter(|it| self.memory.shared_by(*node, once(**it)) == domain).count();
+            if count(SharedDomain::Host) == 0 && count(SharedDomain::Zone) < COPIES_MAX {
+                targets.push(*node);
+            }
+        }
+        let is_crowded = |spread: &Spread| {
+            let sources = spread.copies.iter().map(|(node, _)| *node).filter(|node| nodes.contains(node));
+            sources
+                .filter(|source| self.shared_after_move(spread, *source, *source) != SharedDomain::Nothing)
+                .any(|source| targets.iter().any(|target| self.separates(spread, source, *target)))
+        };
+        self.durable.catalog.spreads().filter(|(spread, _)| is_crowded(spread)).collect()
+    }
+
+    /// Plans the moves for `goal` among the values with these `spreads`.
+    fn plan_for<'s>(
+        &self,
+        goal: Goal,
+        spreads: impl Iterator<Item = &'s Spread>,
+        mut journals: BTreeMap<NodeId, JournalUse>,
+        limits: &BalanceLimits,
+        shard_count: u64,
+    ) -> Vec<PlannedRepair> {
+        let movable: BTreeSet<&Spread> = spreads.filter(|it| self.route(goal, it, 0, &journals).is_some()).collect();
         if movable.is_empty() {
             return Vec::new();
         }
@@ -177,7 +239,8 @@ impl JournalView<'_> {
             // The other shards see the same journals, and move as much at the same time.
             let bytes = record_bytes(key, value);
             let of_all_shards = bytes * shard_count;
-            let route = movable.get(&value.spread()).and_then(|spread| self.route(spread, of_all_shards, &journals));
+            let route =
+                movable.get(&value.spread()).and_then(|spread| self.route(goal, spread, of_all_shards, &journals));
             let Some((source, target)) = route else { continue };
 
             let page = value.page(key, value.copy_on(source).expect("a route starts at a holder"));
@@ -191,7 +254,8 @@ impl JournalView<'_> {
             journals.entry(target).and_modify(|it| *it = it.with(of_all_shards));
             plan.push(PlannedRepair { source, page, target });
             planned_bytes += bytes;
-            if plan.len() >= limits.pages_max || planned_bytes >= limits.bytes_max || !is_uneven(&journals) {
+            let is_reached = goal == Goal::EvenOut && !is_uneven(&journals);
+            if plan.len() >= limits.pages_max || planned_bytes >= limits.bytes_max || is_reached {
                 break;
             }
         }
@@ -199,14 +263,25 @@ impl JournalView<'_> {
     }
 
     /// The fullest node that should give up a copy of `bytes`, and the emptiest node that may take it.
-    fn route(&self, spread: &Spread, bytes: u64, journals: &BTreeMap<NodeId, JournalUse>) -> Option<(NodeId, NodeId)> {
+    fn route(
+        &self,
+        goal: Goal,
+        spread: &Spread,
+        bytes: u64,
+        journals: &BTreeMap<NodeId, JournalUse>,
+    ) -> Option<(NodeId, NodeId)> {
         let holders = spread.copies.iter().filter_map(|(node, _)| journals.get_key_value(node));
         let pairs = holders.flat_map(|source| journals.iter().map(move |target| (source, target)));
         pairs
-            .filter(|((source, from), (target, to))| {
-                from.should_pass(bytes, **to) && self.may_move(spread, **source, **target)
+            .filter(|((source, from), (target, to))| match goal {
+                Goal::Separate => to.free_bytes > bytes && self.separates(spread, **source, **target),
+                Goal::EvenOut => from.should_pass(bytes, **to) && self.may_move(spread, **source, **target),
             })
-            .min_by_key(|((_, from), (_, to))| (Reverse(from.permille()), to.permille()))
+            .min_by_key(|((source, from), (target, to))| {
+                // Another zone is better than another host of this one, from which the copy would move again.
+                let shared = (goal == Goal::Separate).then_some(self.shared_after_move(spread, **source, **target));
+                (shared, Reverse(from.permille()), to.permille())
+            })
             .map(|((source, _), (target, _))| (*source, *target))
     }
 
@@ -230,8 +305,19 @@ impl JournalView<'_> {
         }
 
         // The move must not put more copies into one failure domain, such as a host or a rack.
-        let staying = || counted().filter(|node| *node != source);
-        self.memory.shared_by(target, staying()) <= self.memory.shared_by(source, staying())
+        self.shared_after_move(spread, source, target) <= self.shared_after_move(spread, source, source)
+    }
+
+    /// Whether the move is safe, and leaves the copy in a failure domain that is farther from the others.
+    fn separates(&self, spread: &Spread, source: NodeId, target: NodeId) -> bool {
+        self.shared_after_move(spread, source, target) < self.shared_after_move(spread, source, source)
+            && self.may_move(spread, source, target)
+    }
+
+    /// The narrowest failure domain that the copy of `source` shares with the other counted ones, once it is on `target`.
+    fn shared_after_move(&self, spread: &Spread, source: NodeId, target: NodeId) -> SharedDomain {
+        let staying = spread.copies.iter().filter(|(node, round)| *node != source && self.is_counted(*node, *round));
+        self.memory.shared_by(target, staying.map(|(node, _)| *node))
     }
 }
 

@@ -1,4 +1,4 @@
-//! Moves that even out the journals.
+//! Moves that separate copies, or even out the journals.
 
 use super::fixture::Cluster;
 use quarry_meta_state::{
@@ -105,4 +105,40 @@ fn a_move_whose_report_is_stale_changes_nothing() {
     cluster.drop_page(3, &copy);
     cluster.apply(MovedPages::command(&delayed, |_| Some(NodeId(1))).unwrap());
     assert_eq!(cluster.holders("a"), [1, 2]);
+}
+
+/// Gives the nodes from 1 these hosts and zones.
+fn label(cluster: &mut Cluster, labels: &[(&str, &str)]) {
+    for (node, (host, zone)) in (1..).zip(labels) {
+        cluster.set_standing(node, Standing::Serving, Labels { host: (*host).into(), zone: (*zone).into() });
+    }
+}
+
+#[test]
+fn copies_on_one_host_move_apart_once_and_to_the_farthest_domain() {
+    let mut cluster = filled(4, 8);
+    label(&mut cluster, &[("a", "east"), ("a", "east"), ("b", "east"), ("c", "west")]);
+    assert_eq!(cluster.shard.crowded_values(), 8);
+    assert_eq!(balance(&mut cluster, &[99, 99, 99, 99]), (vec![4, 4, 0, 8], 8));
+    assert_eq!(cluster.shard.crowded_values(), 0);
+}
+
+#[test]
+fn copies_are_crowded_only_while_a_serving_node_could_separate_them() {
+    let mut cluster = filled(3, 4);
+    label(&mut cluster, &[("a", ""), ("a", ""), ("a", "")]);
+    assert_eq!((cluster.shard.crowded_values(), plan(&cluster, &[99, 99, 99])), (0, vec![]));
+
+    label(&mut cluster, &[("a", ""), ("a", ""), ("b", "")]);
+    assert_eq!((cluster.shard.crowded_values(), plan(&cluster, &[99, 99, 0])), (4, vec![]), "the other host is full");
+    cluster.kill(3);
+    assert_eq!((cluster.shard.crowded_values(), plan(&cluster, &[99, 99, 99])), (0, vec![]));
+}
+
+#[test]
+fn three_copies_on_two_hosts_stay() {
+    let mut cluster = Cluster::new(4, 3);
+    cluster.put("a", 1, &[1, 2, 3]);
+    label(&mut cluster, &[("a", ""), ("a", ""), ("b", ""), ("b", "")]);
+    assert_eq!((cluster.shard.crowded_values(), plan(&cluster, &[99, 99, 99, 99])), (0, vec![]));
 }

@@ -60,6 +60,7 @@ fn daemon_defaults() -> BTreeMap<&'static str, String> {
         ("journal.size", format!("`\"{}\"`", size(journal.capacity_bytes))),
         ("journal.scrub_rate", format!("`\"{}/s\"`", size(journal.scrub_bytes_per_second))),
         ("journal.staging", format!("`\"{}\"`", size(journal.staging_bytes))),
+        ("journal.allow_volatile", "`false`".to_owned()),
         ("origin.folder", origin.folder.map_or_else(|| "unset".to_owned(), |folder| folder.display().to_string())),
         ("origin.cache", format!("`\"{}\"`", size(origin.cache_bytes))),
         ("origin.reads", format!("`{}`", origin.reads)),
