@@ -121,14 +121,19 @@ impl Recorded {
     }
 
     async fn assert_objects(&self, objects: &Objects, name: &str, expected: &Map<String, Value>) {
+        // The origin refused these uploads during the recording. Their next retry can be a minute away.
+        let due = expected.iter().filter(|(_, object)| object["upload"] == "due");
+        let due = Vec::from_iter(due.map(|(key, _)| ObjectKey::new(key.as_str()).unwrap()));
+        soon("the due uploads finish", async || {
+            objects.persist(&due, TIMEOUT).await.iter().all(Result::is_ok).then_some(())
+        })
+        .await;
+
         for (key, object) in expected {
             assert!(objects.get(key).await.unwrap().unwrap() == bytes(object), "{key} has other bytes");
             let state = if object["upload"] == "none" { UploadState::Manual } else { UploadState::Uploaded };
-            // The uploads that were due finish by themselves.
-            let stat = soon(format!("{key} is {state:?}"), async || {
-                objects.stat(key).await.unwrap().filter(|stat| stat.state == Some(state))
-            })
-            .await;
+            let stat = objects.stat(key).await.unwrap().unwrap();
+            assert_eq!(stat.state, Some(state), "{key}");
             assert_eq!(stat.content_type.as_deref(), object["content_type"].as_str(), "{key}");
             assert_eq!(stat.metadata.get("step"), object["metadata"]["step"].as_str(), "{key}");
             let in_origin = fs::read(self.cluster.origin_folder().join(name).join(key)).ok();

@@ -68,7 +68,7 @@ impl Access {
 
     /// The group whose manifests the leader derives. A request names only one, so those of others need a second call.
     fn group(self, keys: &[Key]) -> Option<Group> {
-        keys.first().filter(|_| self == Self::LeaseHeads).map(Group::of)
+        if self == Self::LeaseHeads { keys.first().map(Group::of) } else { None }
     }
 }
 

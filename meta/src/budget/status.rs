@@ -1,9 +1,6 @@
 //! Describes a shard's use of the metadata budget, for the reply to `Status`.
 
-use crate::{
-    service::previous_release,
-    shard::{HostedShard, admission::Share},
-};
+use crate::shard::{HostedShard, admission::Share};
 use quarry_meta_state::shard::metadata::Part;
 use quarry_proto::v1;
 
@@ -15,7 +12,6 @@ pub(crate) fn status(shard: &HostedShard) -> Option<v1::MetadataStatus> {
     let mut status = v1::MetadataStatus {
         shard: shard.id.0,
         smallest_voter: voter.0,
-        is_enforced: previous_release::IS_ENFORCED,
         record_bytes: Part::Records.of(total),
         record_bytes_max: budget.of(Part::Records),
         is_near: budget.is_near(total),

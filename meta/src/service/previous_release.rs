@@ -31,8 +31,11 @@ const _: () = assert!(PROTOCOL_MIN == 1, "only callers of protocol version 1 nee
 pub(crate) const KNOWS_OPTIONS: bool = true;
 /// `DescribeObjectsReply::knows_overwrite`. Without it, a client creates no namespace with that option.
 pub(crate) const KNOWS_OVERWRITE: bool = true;
-/// `MetadataStatus::is_enforced`. Without it, health reports a full budget as a mere warning.
-pub(crate) const IS_ENFORCED: bool = true;
+
+/// Without this field, health reports a full budget as a mere warning.
+pub(super) fn enforced(status: v1::MetadataStatus) -> v1::MetadataStatus {
+    v1::MetadataStatus { is_enforced: true, ..status }
+}
 
 /// `Grant` is `GrantWith` without options.
 pub(super) async fn grant(

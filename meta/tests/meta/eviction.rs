@@ -105,12 +105,9 @@ async fn a_failed_allocation_evicts_to_free_a_contiguous_range() {
     };
     assert!(refused.resource.starts_with("memory of data nodes (") && !refused.terminal, "{refused:?}");
     wait_for_eviction(&cluster, &writer, &halves[1]).await;
-    let others = halves[2..].concat();
-    assert_eq!(
-        present(&cluster, &writer, &others).await,
-        vec![true; others.len()],
-        "only the slab in that extent is evicted"
-    );
+    // That extent still has a quarantine to serve, so the headroom comes from the next one, whose slabs are cold.
+    let others = halves[4..].concat();
+    assert_eq!(present(&cluster, &writer, &others).await, vec![true; others.len()], "no further slab is evicted");
     until("the quarantine to end", async || request_slot(&cluster, &writer, PER_EXTENT * SLOT).await.ok()).await;
 }
 

@@ -91,6 +91,12 @@ impl Origins for Gateway {
         Ok(Response::new(v1::CheckCreateOnceReply { failure: None, passed: false }))
     }
 
+    /// Refuses single requests, so that every upload is staged.
+    async fn put_origin(&self, _: Request<v1::PutOriginRequest>) -> Reply<v1::PutOriginReply> {
+        let change = change(Outcome::Failed, Some(Kind::Unavailable))?.into_inner();
+        Ok(Response::new(v1::PutOriginReply { change: Some(change), etag: String::new() }))
+    }
+
     async fn begin_upload(&self, request: Request<v1::BeginUploadRequest>) -> Reply<v1::BeginUploadReply> {
         let (mut store, mut upload_id) = (self.0.lock(), request.into_inner().target.unwrap().upload_id);
         if upload_id.is_empty() {

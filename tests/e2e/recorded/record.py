@@ -74,7 +74,7 @@ class Cluster:
         if "--encrypt" in args:
             config.write_text(re.sub(r"\[encryption\]\n.*\n", "", config.read_text()))
             shutil.rmtree(self.folder / KILLED / "data")
-        if self.has("namespace create", "durable"):
+        if self.has("namespace create", "objects"):
             for node in (STOPPED, KILLED):
                 with (self.folder / node / "config.toml").open("a") as file:
                     file.write('\n[journal]\nsize = "32MiB"\n')

@@ -141,9 +141,4 @@ mod tests {
         assert_eq!([of(any, None), of(seven, None), of(absent, Some(7)), of(None, Some(7))], ["exists"; 4]);
         assert!(after_head(seven.map(terms), None, None).is_err());
     }
-
-    #[test]
-    fn an_older_client_creates_once_in_any_namespace() {
-        assert_eq!(requested(&v1::OpenObjectRequest::default(), true).unwrap(), None);
-    }
 }

@@ -153,7 +153,8 @@ fn lru_slabs_are_evicted_up_to_the_high_water_mark() {
     let chosen = ids(victims(&bench, &NO_SHORTAGE, &leased));
     assert_eq!(chosen, [slabs[12].id, slabs[11].id], "but the newest eighth awaits its readers");
     evict(&mut bench, &[slabs[0].id]).remove(0).unwrap();
-    assert_eq!(ids(victims(&bench, &NO_SHORTAGE, &BTreeMap::new())), [], "quarantined memory counts as free");
+    let chosen = ids(victims(&bench, &NO_SHORTAGE, &BTreeMap::new()));
+    assert_eq!(chosen, [slabs[1].id, slabs[2].id], "memory in a long quarantine is no headroom");
     bench.drain();
 }
 
