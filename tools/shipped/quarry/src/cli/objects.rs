@@ -155,7 +155,7 @@ pub(crate) struct SyncArgs {
     /// With --delete: if more than this many files would be deleted, delete none and fail after the copies.
     #[arg(long, value_name = "N", requires = "delete")]
     pub(crate) max_delete: Option<usize>,
-    /// With --delete: do not ask on a terminal before an empty source empties the destination.
+    /// With --delete: let an empty source empty the destination. Otherwise a terminal asks, and a script fails.
     #[arg(long, requires = "delete")]
     pub(crate) yes: bool,
     /// With --delete: do not wait for uploads before overwrites and deletes. The origin may then lack a checkpoint.

@@ -109,8 +109,11 @@ async fn sync_swaps_files_and_folders_and_guards_against_an_empty_source() {
     asking.stdin.as_mut().unwrap().write_all(b"n\n").unwrap();
     let asked = asking.wait_with_output().unwrap();
     assert!(code(&asked) == 1 && text(&asked.stdout).contains("[y/N]"), "{}", text(&asked.stdout));
-    assert_eq!(run("ls", 0).len(), 3);
-    saved.refuses(empty, 0, "warning: unmounted has nothing to copy, so --delete removes 3 files");
+    for limit in ["", " --max-delete 3"] {
+        saved.refuses(&format!("{empty}{limit}"), 2, "nothing is deleted without --yes: unmounted has nothing to copy");
+    }
+    assert!(run("ls", 0).len() == 3 && tree(&saved.in_origin("r")) == files);
+    saved.refuses(&format!("{empty} --yes"), 0, "warning: unmounted has nothing to copy, so --delete removes 3 files");
     assert!(run("ls", 0).is_empty());
 }
 

@@ -181,7 +181,7 @@ async fn a_marker_goes_before_its_parts_are_replaced_or_deleted() {
     }
     assert_eq!(subjects(&saved, "rm -r quarry://saved/old/a", 0)[..2], ["old/a/.metadata", "old/a/!note"]);
     fs::create_dir(saved.path("empty")).unwrap();
-    let deleted = subjects(&saved, "sync empty quarry://saved/old --delete", 0);
+    let deleted = subjects(&saved, "sync empty quarry://saved/old --delete --yes", 0);
     assert_eq!(deleted[..2], ["saved/old/b/.metadata", "saved/old/b/!note"]);
     saved.0.file("cluster/origin/saved/theirs/.metadata", METADATA);
     saved.run("cp run/__0_0.distcp run/__1_0.distcp quarry://saved/theirs/", 0);

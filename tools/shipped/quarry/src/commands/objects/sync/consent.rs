@@ -19,7 +19,7 @@ pub(super) fn check_limit(args: &SyncArgs, count: usize) -> Result<(), Failure> 
     Err(Failure::error(message).hint("check the source; --dry-run lists the files"))
 }
 
-/// Asks before an empty source empties the destination. A script may rely on that, so it only gets a warning.
+/// Fails unless the user agrees that an empty source empties the destination, by `--yes` or on a terminal.
 pub(super) async fn confirm_emptying(args: &SyncArgs, count: usize, format: Format) -> Result<(), Failure> {
     let SyncArgs { source, destination, yes, dry_run, .. } = args;
     let text = format!(
@@ -28,10 +28,13 @@ pub(super) async fn confirm_emptying(args: &SyncArgs, count: usize, format: Form
         plural(count, "file"),
         destination.display()
     );
-    if *yes || *dry_run || !io::stdin().is_terminal() || !io::stderr().is_terminal() {
-        let advice = if args.max_delete.is_none() { "; --max-delete guards against a missing mount" } else { "" };
-        warn(&format!("{text}{advice}"), format);
+    if *yes || *dry_run {
+        warn(&text, format);
         return Ok(());
+    }
+    if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
+        let message = printable(&format!("nothing is deleted without --yes: {text}"));
+        return Err(Failure::usage(message).hint("check the source: a disk that is not mounted looks empty"));
     }
     stderr::line(printable(&format!("{text}. Go on? [y/N]")));
     let answer = tokio::task::spawn_blocking(|| io::stdin().lines().next().transpose()).await;
