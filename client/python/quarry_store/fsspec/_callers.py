@@ -4,7 +4,9 @@ Torch and torchtitan pass nothing but a URL, and the same call needs different a
 `exists(".metadata")` must say no to a save, and must raise for a script that would otherwise start over.
 """
 
+import dis
 import inspect
+import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Literal, TypeAlias, get_args
@@ -45,6 +47,16 @@ def reported_to_trainer(caller: Caller, path: object) -> Iterator[None]:
         if is_torch(caller):
             log_failed_save(str(path), error)
         raise
+
+
+def is_leaving_block(error: BaseException) -> bool:
+    """Whether the current call comes from the `__exit__` of a `with` block that `error` is leaving.
+
+    The `__exit__` of `io`'s wrappers has no frame, so only the instruction of the block's own frame shows this.
+    """
+    passed = {frame for frame, _ in traceback.walk_tb(error.__traceback__)}
+    running = (frame for frame, _ in traceback.walk_stack(inspect.currentframe()))
+    return any(it in passed and it.f_code.co_code[it.f_lasti] == dis.opmap["WITH_EXCEPT_START"] for it in running)
 
 
 def _is_on_stack(package: str) -> bool:

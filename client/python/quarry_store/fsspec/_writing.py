@@ -14,7 +14,6 @@ import io
 import logging
 import os
 import sys
-import warnings
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Literal, Self
@@ -25,7 +24,7 @@ from .._objects import handles
 from .._objects.options import PutOptions
 from .._objects.writer import Put
 from . import _checkpoints, _copies, _outage, _saves
-from ._callers import Caller, reported_to_trainer
+from ._callers import Caller, is_leaving_block, reported_to_trainer
 from ._checkpoints import NO_PARTS, Parts
 from ._entry import Entry
 from ._names import METADATA, TORCH_SHARD, is_marker, is_shard
@@ -174,7 +173,11 @@ def read_for_append(entry: Entry, options: PutOptions) -> Steps[tuple[bytes, Put
 
 
 class WriteFile(io.BufferedIOBase):
-    """Publishes at the end of its `with` block, at `close`, or with its transaction. An exception discards it."""
+    """Publishes at the end of its `with` block, at `close`, or with its transaction.
+
+    A file that may be partial is discarded: if an exception leaves its block, if it is closed while an exception is
+    handled, which then raises, or if it is never closed.
+    """
 
     mode = "wb"
     # "written" is closed but not yet committed. The default applies if `__init__` raises.
@@ -189,6 +192,7 @@ class WriteFile(io.BufferedIOBase):
         self._buffer = bytearray(start)
         self._size = len(start)
         self._is_in_block = False
+        self._is_abandoned = False
         # A file may be opened inside an `except` block. That earlier exception must not make `close` discard it.
         self._handled_at_open = sys.exception()
         self._pid = os.getpid()
@@ -219,27 +223,48 @@ class WriteFile(io.BufferedIOBase):
         """Does nothing: no byte is readable or durable before the object is published."""
 
     def close(self) -> None:
-        if self.closed:
+        handled = sys.exception()
+        if handled is self._handled_at_open:
+            handled = None
+        # After a failed write, the exception that is being handled says more than another one would.
+        if self.closed and (self._state != "failed" or handled):
             return
-        # Text wrappers and `fsspec.open` end their blocks by `close`, also on an exception.
-        if sys.exception() not in (None, self._handled_at_open):
-            message = f"{self.path} is discarded, because it was closed during an exception; commit() would publish it"
+        if self._is_abandoned and not self._is_in_block:
+            self._abandon()
+        elif handled and is_leaving_block(handled):
+            # Text wrappers, `fsspec.open` and pandas end their blocks by `close`. The block's exception must stay.
+            _logger.warning("%s is discarded, because %s ended its block", self.path, type(handled).__name__)
             self.discard()
-            warnings.warn(message, RuntimeWarning, stacklevel=2)
-            return
-        self._state = "written"
-        if self.autocommit and not self._is_in_block:
+            if self._is_in_block:
+                # The file's own block may go on, and must not end as if it had published.
+                self._state = "failed"
+        else:
             try:
-                self.commit()
+                self._close(handled)
             except Exception as error:
                 # pyarrow ignores an error of `close`.
                 _logger.error("Closing %s failed: %s", self.path, error)
                 raise
 
+    def _close(self, handled: BaseException | None) -> None:
+        self._check_not_failed()
+        # A handler that saves its results looks like a `finally` that cleans up after half a file.
+        if handled and not self._is_in_block:
+            self.discard()
+            cause = f"it was closed during {type(handled).__name__} and may be partial"
+            advice = "close a whole file after the `except` or `finally`"
+            raise OSError(errno.ECANCELED, f"the file is discarded, because {cause}; {advice}", self.path)
+        self._state = "written"
+        if self.autocommit and not self._is_in_block:
+            self.commit()
+
+    def _check_not_failed(self) -> None:
+        if self._state == "failed":
+            raise OSError(errno.EIO, "the file is not published, because an earlier write has failed", self.path)
+
     def commit(self) -> None:
         """Publishes the object, unless it is discarded."""
-        if self._state == "failed":
-            raise OSError(errno.EIO, "an earlier write has failed", self.path)
+        self._check_not_failed()
         if self._state in ("open", "written"):
             self._send(None)
             self._state = "failed"  # Stays if the publish raises.
@@ -280,8 +305,17 @@ class WriteFile(io.BufferedIOBase):
 
     def __del__(self) -> None:
         """Replaces the base class's `close`, which would publish an incomplete object. The native writer aborts."""
-        if self._state == "open" and self._pid == os.getpid():
-            warnings.warn(f"{self.path} is discarded, because it was never closed", RuntimeWarning, stacklevel=1)
+        if self._state == "open":
+            self._abandon()
+
+    def _dealloc_warn(self, wrapper: object) -> None:
+        """The wrappers of `io` call this before `close` if they are collected without having been closed."""
+        self._is_abandoned = True
+
+    def _abandon(self) -> None:
+        self._state = "discarded"
+        if self._pid == os.getpid():
+            _logger.error("%s is discarded, because it was never closed", self.path)
 
 
 class CompressedFile(io.BufferedIOBase):
@@ -306,9 +340,15 @@ class CompressedFile(io.BufferedIOBase):
 
     def close(self) -> None:
         try:
-            self._compressor.close()
-        finally:
-            self._file.close()
+            if not self._file.closed:
+                self._compressor.close()
+        except BaseException:
+            self._file.discard()
+            raise
+        self._file.close()
+
+    def _dealloc_warn(self, wrapper: object) -> None:
+        self._file._dealloc_warn(wrapper)
 
     def __del__(self) -> None:
         """See `WriteFile.__del__`."""

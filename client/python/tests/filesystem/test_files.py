@@ -6,9 +6,11 @@ import io
 import pickle
 import random
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import fsspec
 import pytest
@@ -24,12 +26,13 @@ OPENERS: dict[str, tuple[Callable[[AbstractFileSystem, str], Any], str | bytes]]
     "binary": (lambda fs, url: fs.open(url, "wb"), b"data"),
     "text": (lambda fs, url: fs.open(url, "w"), "data"),
     "gzip": (lambda fs, url: fs.open(url, "wb", compression="gzip"), b"data"),
+    "text-gzip": (lambda fs, url: fs.open(url, "w", compression="gzip"), "data"),
     "url": (lambda _, url: fsspec.open(url, "wb"), b"data"),
     "url-text-gzip": (lambda _, url: fsspec.open(url, "w", compression="gzip"), "data"),
 }
 
 
-@pytest.mark.filterwarnings("ignore:.*is discarded")
+@pytest.mark.filterwarnings("error::RuntimeWarning")
 @pytest.mark.parametrize("kind", OPENERS)
 def test_a_block_publishes_unless_it_raises(fs: AbstractFileSystem, once: Objects, kind: str) -> None:
     opener, data = OPENERS[kind]
@@ -53,9 +56,59 @@ def test_a_block_publishes_unless_it_raises(fs: AbstractFileSystem, once: Object
     assert (gzip.decompress(stored) if "gzip" in kind else stored) == b"data"
 
 
-def test_a_file_that_is_never_closed_is_discarded_with_a_warning(fs: AbstractFileSystem, once: Objects) -> None:
-    with pytest.warns(RuntimeWarning, match="never closed"):
-        fs.open(f"{once.name}/file", "wb").write(b"part")
+@pytest.mark.parametrize("kind", ["binary", "text", "gzip", "text-gzip"])
+def test_a_close_during_an_exception_raises_and_keeps_the_old_object(
+    fs: AbstractFileSystem, mutable: Objects, kind: str
+) -> None:
+    opener, data = OPENERS[kind]
+    mutable.put("file", b"old")
+    file = opener(fs, f"{mutable.name}/file")
+    try:
+        file.write(data)
+        raise KeyboardInterrupt
+    except KeyboardInterrupt:
+        with pytest.raises(OSError, match="closed during KeyboardInterrupt"):
+            file.close()
+    file.close()
+    assert mutable.get("file") == b"old"
+
+
+def test_a_close_within_the_files_block_leaves_the_decision_to_the_block(fs: AbstractFileSystem, once: Objects) -> None:
+    with fs.open(f"{once.name}/whole", "wb") as file:
+        try:
+            file.write(b"all")
+            raise StopIteration
+        except StopIteration:
+            file.close()
+    with (
+        pytest.raises(OSError, match="not published"),
+        fs.open(f"{once.name}/partial", "wb") as file,
+        suppress(LookupError),
+        io.TextIOWrapper(file),
+    ):
+        raise LookupError
+    assert once.get_many(["whole", "partial"]) == [b"all", None]
+
+
+def test_a_close_after_a_failed_write_raises(
+    fs: AbstractFileSystem, once: Objects, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    file = fs.open(f"{once.name}/file", "wb")
+    monkeypatch.setattr(_writing.Draft, "write", Mock(side_effect=ConnectionError))
+    with pytest.raises(ConnectionError):
+        file.write(bytes(_writing.BUFFER_BYTES + 1))
+    with pytest.raises(OSError, match="not published"):
+        file.close()
+
+
+@pytest.mark.parametrize("kind", ["binary", "text", "gzip", "text-gzip"])
+def test_a_file_that_is_never_closed_is_discarded_and_an_error_is_logged(
+    fs: AbstractFileSystem, once: Objects, caplog: pytest.LogCaptureFixture, kind: str
+) -> None:
+    opener, data = OPENERS[kind]
+    opener(fs, f"{once.name}/file").write(data)
+    gc.collect()
+    assert [it.levelname for it in caplog.records if "never closed" in it.message] == ["ERROR"]
     assert once.stat("file") is None
 
 
