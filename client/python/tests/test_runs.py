@@ -206,6 +206,6 @@ def test_an_interrupted_persist_is_continued(objects: Objects) -> None:
     assert run.latest().key == "step-2.persisting"
     for step in (2, 1, 1):
         assert run.persist(step, 120) == qs.Checkpoint(step, f"step-{step}", "complete", True, True, 2, "")
-    assert [objects.get(key) for key in objects.list()] == [b"", b"a", b"b"] * 2
+    assert [objects.get(key) for key in objects.list()] == [b"", b"", b"a", b"b"] * 2
     # Step 1 was written last, but not saved last.
     assert run.keep_last(1, keep_every=0) == [1]

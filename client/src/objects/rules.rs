@@ -8,6 +8,7 @@
 //! | A load never mixes the origin's checkpoint with parts that stay in the cluster. | [`find_hidden_part`] |
 //! | No call silently leaves a run without a checkpoint that lasts. | [`await_successors`], [`RunWatch`] |
 //! | A delete follows the uploads beside it, and a pointer its weights. | [`UploadWait`], [`is_pointer`], [`COMMIT_FILE`] |
+//! | A copy keeps the milestones and the best model from a prune. | [`missing_marks`], [`is_mark`] |
 //! | Only a run without a checkpoint is reported as new. | [`Resume::refusal`](crate::Resume::refusal) |
 //!
 //! A rule that lets a call go on returns warnings, which the caller must show.
@@ -16,9 +17,10 @@ pub use super::{
     moves::{Clash, ObjectLocation, SecuredCopy, check_overlap, check_targets, secure_copy},
     run::{
         hidden::find_hidden_part,
+        marks::{BEST_STEP, MILESTONE, is_mark, missing_marks},
         names::{
-            BEST_STEP, COMMIT_FILE, METADATA, MILESTONE, PART_SUFFIX, SAVED_MS, is_marker_by_name, is_pointer,
-            parts_prefix, save_time, with_save_time,
+            COMMIT_FILE, METADATA, PART_SUFFIX, SAVED_MS, is_marker_by_name, is_pointer, parts_prefix, save_time,
+            with_save_time,
         },
         parts::{FoundPart, PartFault, RequiredPart, marker_ttl},
         rotation::{REMOVAL_TIMEOUT, UploadWait},

@@ -8,7 +8,8 @@
 use super::{
     hidden::{HIDDEN, stays_in_cluster},
     layouts::finished_save,
-    names::{BEST_STEP, DELETING, METADATA, MILESTONE, STAGE_SUFFIX, is_written_by_save, save_time, step_of},
+    marks::Marks,
+    names::{DELETING, METADATA, STAGE_SUFFIX, is_written_by_save, save_time, step_of},
     parts::RequiredPart,
 };
 use crate::objects::types::{ObjectStat, Record};
@@ -117,7 +118,7 @@ pub(super) struct Folder {
     pub(super) parts: Vec<Part>,
     /// When its `.metadata` was first put.
     pub(super) saved: Option<SystemTime>,
-    /// The step that its `.metadata` calls the best.
+    /// The step that it marks as the best.
     pub(super) best_step: Option<u64>,
     /// A key of the folder under which the origin has another program's object.
     pub(super) taken_in_origin: Option<ObjectKey>,
@@ -320,7 +321,10 @@ impl Facts {
         if let Some(file) = &other_layout {
             detail = format!("{detail}, but {file} shows a save in another layout");
         }
-        let stated = |name| marker.and_then(|stat| stat.metadata.get(name));
+        let stated = marker.map(|stat| Marks::of_metadata(&stat.metadata)).unwrap_or_default();
+        // Without `.metadata`, the files of marks are leftovers.
+        let names = files.iter().map(|file| &file.key.as_str()[start.len()..]);
+        let filed = if marker.is_some() { Marks::of_files(names) } else { Marks::default() };
         let upload = marker.and_then(|stat| stat.state);
         let is_taken = |file: &&ObjectStat| {
             matches!(file.state, None | Some(UploadState::Never | UploadState::Conflict))
@@ -336,13 +340,13 @@ impl Facts {
             note,
             parts,
             saved: marker.and_then(saved),
-            best_step: stated(BEST_STEP).and_then(|text| text.parse().ok()),
+            best_step: stated.best_step.or(filed.best_step),
             is_uploading: matches!(upload, Some(UploadState::Pending | UploadState::Uploading | UploadState::Failed)),
             is_cluster_only,
             is_held,
             is_archived,
             has_hidden_part,
-            is_milestone: stated(MILESTONE) == Some("true"),
+            is_milestone: stated.is_milestone || filed.is_milestone,
             is_verified,
             is_ours: marker.is_some() || record.is_some(),
         };

@@ -5,6 +5,7 @@
 
 use super::{
     folder::{Folder, metadata_key},
+    marks::is_mark,
     names::{METADATA, is_marker, split, step_folder_of},
 };
 use crate::objects::{Objects, error::ObjectError, types::ObjectStat};
@@ -21,7 +22,7 @@ pub(super) async fn foreign_files(objects: &Objects, folder: &Folder) -> Result<
     let mut origin_only = Vec::new();
     for file in &folder.files {
         let name = &file.key.as_str()[own.len() + 1..];
-        if name == METADATA || (folder.is_verified && parts.contains(&file.key)) {
+        if name == METADATA || (folder.is_verified && (parts.contains(&file.key) || is_mark(name))) {
             continue;
         }
         if nested.iter().any(|prefix| file.key.as_str().starts_with(prefix)) {

@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | `handle` | `Run` and its calls |
 //! | `names` | the steps in folder names, and the names that a save leaves |
+//! | `marks` | the marks of milestones and of the best model |
 //! | `contents` | the files that the bytes of a `.metadata` refer to |
 //! | `parts` | deciding whether an object is the part that a marker requires |
 //! | `hidden` | finding a part of the origin's checkpoint that an object in the cluster hides |
@@ -29,6 +30,7 @@ mod handle;
 pub(super) mod hidden;
 mod layouts;
 pub(super) mod markers;
+pub(super) mod marks;
 pub(super) mod names;
 pub(super) mod parts;
 mod persist;

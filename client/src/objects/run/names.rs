@@ -3,6 +3,7 @@
 //! A checkpoint's *parts* are its data files. PyTorch writes a *marker* after them: `.metadata`, or one for each rank
 //! (process). This module recognises markers by name, whether or not they were put with a list of objects.
 
+use super::marks::{is_mark, is_save_id};
 use quarry_wire::{object::Metadata, units::millis};
 use std::{
     collections::BTreeSet,
@@ -20,10 +21,6 @@ pub const PART_SUFFIX: &str = ".distcp";
 /// The file by which Orbax declares its folder complete. It is deleted before the rest of that folder.
 pub const COMMIT_FILE: &str = "commit_success.txt";
 
-/// In the user metadata of `.metadata`: `true` marks a checkpoint that a prune keeps by default.
-pub const MILESTONE: &str = "milestone";
-/// In the user metadata of `.metadata`: the step of the best model so far, which a trainer that resumes needs too.
-pub const BEST_STEP: &str = "best_step";
 /// In the user metadata of `.metadata`: the time of the save in milliseconds since 1970, if it was copied later.
 pub const SAVED_MS: &str = "saved_ms";
 
@@ -108,9 +105,8 @@ pub fn with_save_time(metadata: Metadata, saved: SystemTime) -> Metadata {
 /// Whether PyTorch or Quarry's Python package writes a file of this relative name before `.metadata`.
 pub(super) fn is_written_by_save(name: &str) -> bool {
     match name.split_once('/') {
-        Some((folder, _)) => {
-            folder.strip_prefix("save-").is_some_and(|id| id.len() == 16 && id.bytes().all(|it| it.is_ascii_hexdigit()))
-        }
+        Some((folder, _)) => is_save_id(folder),
+        None if is_mark(name) => true,
         None => [PART_SUFFIX, ".metadata.tmp", ".metadata.waiting"].iter().any(|end| name.ends_with(end)),
     }
 }

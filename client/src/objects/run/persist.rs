@@ -9,7 +9,8 @@
 
 use super::{
     folder::{Checkpoint, Folder, metadata_key},
-    names::{MILESTONE, SAVED_MS, STAGE_SUFFIX},
+    marks::{MILESTONE, missing_marks},
+    names::{SAVED_MS, STAGE_SUFFIX},
     prune::{Pruner, Pruning},
     rewind::{check_not_needed, complete},
     scanner::RunScanner,
@@ -116,20 +117,22 @@ impl FolderCopier<'_> {
         let metadata = metadata_key(&source.checkpoint.key)?;
         let parts: BTreeSet<&ObjectKey> = source.parts.iter().map(|part| &part.key).collect();
         let renamed = |key: &ObjectKey| format!("{target}{}", &key.as_str()[source.checkpoint.key.len()..]);
+        // The marker starts the uploads of the parts, so an interrupted copy leaves none in the origin.
+        let upload_of_parts = if upload == UploadMode::Auto { UploadMode::Manual } else { upload };
         let mut calls = Vec::new();
         for file in source.files.iter().filter(|file| file.key != metadata) {
-            // The marker starts the uploads of the parts, so an interrupted copy leaves none in the origin.
-            let waits = upload == UploadMode::Auto && parts.contains(&file.key);
-            let options = self.options_like(file).upload(if waits { UploadMode::Manual } else { upload });
+            let mode = if parts.contains(&file.key) { upload_of_parts } else { upload };
+            let options = self.options_like(file).upload(mode);
             calls.push(Box::pin(self.copy_file(file, renamed(&file.key), options)));
         }
         let copies: BTreeMap<ObjectKey, Named> =
             stream::iter(calls).buffer_unordered(COPIES_AT_ONCE).try_collect().await?;
         // The parts in other folders stay where they are.
-        let named = source
+        let mut named: Vec<Named> = source
             .parts
             .iter()
-            .filter_map(|part| copies.get(&part.key).cloned().or_else(|| Some((part.key.clone(), part.version?))));
+            .filter_map(|part| copies.get(&part.key).cloned().or_else(|| Some((part.key.clone(), part.version?))))
+            .collect();
         let marker = source.files.iter().find(|file| file.key == metadata);
         let marker = marker.ok_or_else(|| ObjectError::NotFound { key: metadata.clone() })?;
         let saved = source.saved.and_then(|at| at.duration_since(SystemTime::UNIX_EPOCH).ok()).unwrap_or_default();
@@ -137,6 +140,13 @@ impl FolderCopier<'_> {
         let mut pairs: BTreeMap<&str, &str> = marker.metadata.iter().collect();
         pairs.extend([(MILESTONE, "true"), (SAVED_MS, &saved)]);
         let pairs = Metadata::new(pairs).map_err(|error| ObjectError::invalid("the metadata", "shorter", error))?;
+        let name_of = |file: &ObjectStat| file.key.as_str()[source.checkpoint.key.len() + 1..].to_owned();
+        for name in missing_marks(&pairs, &Vec::from_iter(source.files.iter().map(name_of))) {
+            let copies = Some(marker.copies).filter(|copies| *copies > 0);
+            let options = ObjectOptions { copies, ..(*self.objects.options).clone() }.upload(upload_of_parts);
+            let mark = Box::pin(self.objects.with_options(options).put(format!("{target}/{name}"), "")).await?;
+            named.extend(mark.version.map(|version| (mark.key, version)));
+        }
         let options = self.options_like(marker).upload(upload).metadata(pairs).after(named);
         Box::pin(self.copy_file(marker, renamed(&metadata), options)).await.map(drop)
     }

@@ -37,7 +37,8 @@ impl Retention {
     }
 
     /// Makes the multiples of `steps` the milestones, or no step if it is 0. By default the milestones are the
-    /// checkpoints whose `.metadata` has the user metadata `milestone=true`, which Python's `persist_every` sets.
+    /// checkpoints that Python's `persist_every` or a persist has marked, by the user metadata `milestone=true` of
+    /// `.metadata` or by a file `.milestone` beside it.
     pub const fn keep_every(mut self, steps: u64) -> Self {
         self.every = Some(steps);
         self

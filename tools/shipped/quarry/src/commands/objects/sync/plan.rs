@@ -4,6 +4,7 @@ use crate::commands::{
     objects::{copy::Entry, location::path_of, sync::exclude::Excludes},
     values::destination::is_temporary,
 };
+use quarry_client::rules::{METADATA, is_mark};
 use std::collections::BTreeSet;
 
 #[derive(Default)]
@@ -33,7 +34,7 @@ pub(super) fn plan(mut source: Vec<Entry>, destination: Vec<Entry>, excludes: &E
             present.insert(entry.relative);
         } else if is_leftover(&entry) {
             plan.leftovers.push(entry);
-        } else if delete && !excludes.covers(&entry.relative) {
+        } else if delete && !excludes.covers(&entry.relative) && !is_wanted_mark(&entry, &wanted) {
             if is_listed { &mut plan.surplus } else { &mut plan.unlisted }.push(entry);
         }
     }
@@ -42,6 +43,15 @@ pub(super) fn plan(mut source: Vec<Entry>, destination: Vec<Entry>, excludes: &E
     }
     (plan.common, plan.new) = source.into_iter().partition(|it| it.source.is_ok() && present.contains(&it.relative));
     plan
+}
+
+/// Whether `entry` is a file that a download creates for the user metadata of a `.metadata` among the `wanted` paths.
+fn is_wanted_mark(entry: &Entry, wanted: &BTreeSet<&[u8]>) -> bool {
+    let start = entry.relative.iter().rposition(|byte| *byte == b'/').map_or(0, |slash| slash + 1);
+    let (folder, name) = entry.relative.split_at(start);
+    entry.stat.is_none()
+        && str::from_utf8(name).is_ok_and(|name| name.starts_with('.') && is_mark(name))
+        && wanted.contains(&[folder, METADATA.as_bytes()].concat()[..])
 }
 
 /// The indices of the `entries` that are a folder among the `others`, or lie in a folder that is a file there.

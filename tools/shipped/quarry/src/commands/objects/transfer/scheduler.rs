@@ -15,7 +15,7 @@ use crate::{
         objects::{
             input::{Input, SMALL_BYTES, Source},
             markers::Markers,
-            output::prepare,
+            output::{prepare, write_marks},
             watches::{Watches, replaceable},
         },
         values::{
@@ -240,7 +240,11 @@ impl Transfers {
             Target::Object(objects, key) => Box::pin(self.upload(step, input, objects, key)).await,
             Target::File(path) => Box::pin(self.download(step, input, Some(path))).await,
             Target::InFolder(root, relative) => {
-                Box::pin(self.download(step, input, Some(&prepare(root, relative, self.dry_run)?))).await
+                let path = prepare(root, relative, self.dry_run)?;
+                if let Some(stat) = input.stat.as_ref().filter(|_| !self.dry_run) {
+                    write_marks(&path, &stat.metadata)?;
+                }
+                Box::pin(self.download(step, input, Some(&path))).await
             }
             Target::Stdout => Box::pin(self.download(step, input, None)).await,
         }
