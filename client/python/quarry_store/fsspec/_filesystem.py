@@ -27,7 +27,7 @@ class QuarryFileSystem(Listings, Reads, Files, Writes, Moves, Deletes):
         cluster_only: ignores the objects that only the origin has, so that listings work while it is down.
         replace_checkpoints: lets any save of torch replace a complete checkpoint, as torchtitan's `load_step` does.
         prune_timeout: the seconds that `rm` waits for the uploads that replace its targets in the origin. By default
-            3600 for a step with `.metadata`, and else 600.
+            3600 for a step with `.metadata`, and else 600. After that, the targets stay.
         batch_size: the transfers that one call runs at once.
         caller: "torch" or "torchtitan" treats every call as part of that library's saves and loads, and "other" none.
             The default, "detect", looks for their modules on the call stack.

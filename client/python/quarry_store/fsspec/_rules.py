@@ -41,16 +41,23 @@ def await_successors(removed: Iterable[Entry], timeout: float) -> Steps[None]:
             raise OSError(errno.EBUSY, reason, root.at_key(folder).path)
 
 
-def await_uploads_beside(named: list[Entry], removed: list[Entry], timeout: float) -> Steps[None]:
-    """Before a recursive `rm`, waits for the uploads that may replace its targets in the origin, or else warns.
+def await_uploads_beside(named: list[Entry], removed: list[Entry], timeout: float) -> Steps[bool]:
+    """Before a recursive `rm`, waits for the uploads that may replace its targets in the origin.
 
-    `named` has the arguments that are no patterns.
+    Returns whether the targets may go. If not, it warns, because an exception would end the training. `named` has the
+    arguments that are no patterns.
     """
     for root, keys in _by_namespace(removed):
         targets = keys + [entry.key for entry in named if entry.objects.name == root.objects.name]
         call = Rules.before_removal(root.objects._native, targets, keys, 0 if _outage.is_away(root) else timeout)
-        if message := (yield from step(call)):
+        may_delete, message = yield from step(call)
+        if not may_delete:
+            path = root.at_key(min(keys)).path
+            warn(f"nothing is deleted, and {path} stays until you repeat the rm: {message}")
+            return False
+        if message:
             warn(message)
+    return True
 
 
 def watch(changed: Iterable[Entry]) -> Steps[list[RunWatch]]:

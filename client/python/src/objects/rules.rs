@@ -94,6 +94,12 @@ impl Rules {
     }
 
     #[staticmethod]
+    fn missing_marks(metadata: BTreeMap<String, String>, names: Vec<PathBuf>) -> PyResult<Vec<String>> {
+        let names: Vec<String> = names.into_iter().map(|name| name.to_string_lossy().into_owned()).collect();
+        Ok(rules::missing_marks(&Metadata::new(metadata).map_err(Exception::invalid)?, &names))
+    }
+
+    #[staticmethod]
     fn part_fault(found: Found, named_version: Option<&str>, length_min: u64) -> PyResult<Option<&'static str>> {
         let required = RequiredPart { version: named_version.map(version).transpose()?, length_min };
         let found = FoundPart {
@@ -164,11 +170,17 @@ impl Rules {
         Call::new(None, wait.boxed())
     }
 
-    /// Returns a warning if the wait was in vain.
+    /// Returns whether the keys may be deleted, and a warning. If they must stay, the warning is the reason.
     #[staticmethod]
     fn before_removal(objects: &Objects, targets: Vec<String>, keys: Vec<String>, timeout: f64) -> PyResult<Call> {
         let uploads = upload_wait(objects, timeout)?;
-        Call::new(None, async move { Ok(uploads.before_removal(&targets, &keys).await) }.boxed())
+        let wait = async move {
+            Ok(match uploads.before_removal(&targets, &keys).await {
+                Ok(warning) => (true, warning),
+                Err(error) => (false, Some(error.to_string())),
+            })
+        };
+        Call::new(None, wait.boxed())
     }
 }
 

@@ -106,15 +106,41 @@ def test_a_pointer_stays_if_another_copy_fails(mutable: Objects, tmp_path: Path)
     assert mutable.get("latest") == b"1"
 
 
-def test_a_failed_upload_stops_a_sync_and_makes_rm_warn(fs: AbstractFileSystem, slow: Objects, tmp_path: Path) -> None:
-    part = slow.put("part", b"")
-    slow.delete("part")
-    slow.put("run/2.ckpt", b"new", after=[part])
-    said = quarry(f"sync --delete --exclude 2.ckpt {tmp_path} quarry://{slow.name}/run", 6)
-    assert "nothing is deleted: the origin still lacks run/2.ckpt (failed)" in said
-    with pytest.warns(RuntimeWarning, match=r"the delete goes ahead.*2.ckpt \(failed\)"):
-        fs.rm(f"{slow.name}/run/1.ckpt", recursive=True)
-    assert list(slow.list()) == ["run/2.ckpt"]
+def put_failing(objects: Objects, key: str) -> None:
+    """Puts a marker whose upload fails, because its part is gone."""
+    part = objects.put("part", b"", upload="manual")
+    objects.delete("part")
+    objects.put(key, b"new", after=[part])
+    eventually(lambda: objects.stat(key).state == "failed")
+
+
+def test_a_failed_upload_keeps_the_origins_checkpoint_from_every_delete(
+    fs: AbstractFileSystem, slow: Objects, cluster: LocalCluster, tmp_path: Path
+) -> None:
+    put_failing(slow, "run/2.ckpt")
+    url = f"quarry://{slow.name}/run"
+    for line in (f"sync --delete --yes --exclude 2.ckpt {tmp_path} {url}", f"rm -r {url}/1.ckpt"):
+        assert "nothing is deleted: the origin still lacks run/2.ckpt (failed)" in quarry(line, 6)
+    with pytest.warns(RuntimeWarning, match=r"run/1.ckpt stays.*2.ckpt \(failed\)"):
+        fs.rm(f"{url}/1.ckpt", recursive=True)
+
+    # The origin loses nothing with a save that it has refused, so the rotation goes on.
+    put_failing(slow, "run/3.ckpt")
+    fs.rm(f"{url}/2.ckpt", recursive=True)
+    assert list(slow.list()) == ["run/1.ckpt", "run/3.ckpt"]
+
+    put_failing(slow, "run/1.ckpt")
+    quarry(f"rm -r {url}/1.ckpt", 6)
+    assert (cluster.origin_folder / slow.name / "run/1.ckpt").read_bytes() == b"old"
+
+
+def test_the_command_keeps_a_step_whose_successor_has_failed(once: Objects) -> None:
+    save(once, "step-1", wait_for_origin=True)
+    # A folder of the origin cannot hold a file below another one.
+    once.put("step-2", b"", wait_for_origin=True)
+    save(once, "step-2")
+    assert "nothing is deleted: the checkpoint step-1 stays" in quarry(f"rm -r quarry://{once.name}/step-1", 6)
+    assert once.stat("step-1/.metadata").state == "uploaded"
 
 
 @pytest.mark.parametrize("ending", ["uploaded", "replaced"])
@@ -142,12 +168,14 @@ def test_the_command_waits_for_the_successor_of_a_step(client: Client) -> None:
     assert objects.stat("step-2/.metadata").state == "uploaded"
 
 
-def test_an_option_skips_the_wait_with_a_warning(slow: Objects, tmp_path: Path) -> None:
-    slow.put_many({"run/a": b"", "run/b": b"", "run/2.ckpt": STALLED})
+def test_only_no_wait_deletes_before_the_upload(slow: Objects, tmp_path: Path) -> None:
+    slow.put_many({"run/a": b"", "run/b": b""}, wait_for_origin=True)
+    slow.put("run/2.ckpt", STALLED)
     url, lack = f"quarry://{slow.name}/run", "the origin still lacks run/2.ckpt"
     assert lack in quarry(f"rm -r --no-wait {url}/a")
     with pytest.warns(RuntimeWarning, match=lack):
         fsspec.filesystem("quarry", prune_timeout=0).rm(f"{url}/b", recursive=True)
+    assert slow.get_many(["run/a", "run/b"]) == [None, b""]
     write(tmp_path / "latest")
     assert lack in quarry(f"sync --delete --no-wait --exclude 2.ckpt {tmp_path} {url}")
     assert list(slow.list()) == ["run/2.ckpt", "run/latest"]

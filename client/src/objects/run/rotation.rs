@@ -53,6 +53,8 @@ struct Survey {
     neighbours: usize,
     /// The number of removed objects whose upload mode keeps them out of the origin.
     removed_in_cluster: usize,
+    /// The removed objects that are neither uploaded nor being uploaded.
+    unsent: Vec<ObjectKey>,
     /// The folder in which the listing has reached its limit.
     cut_in: Option<String>,
 }
@@ -84,26 +86,53 @@ impl UploadWait {
 
     /// Waits before a recursive `rm` of the paths `targets`, which cover `keys`, for the uploads in their parents.
     ///
-    /// Returns a warning if the wait has failed. The caller deletes in any case, because trainers do not expect an error.
+    /// Returns a warning if the parents have too many objects to examine.
+    ///
+    /// # Errors
+    /// As for [`for_uploads`](Self::for_uploads), unless the origin has none of `keys` and is receiving none. The keys
+    /// must then stay.
     #[boxed]
-    pub async fn before_removal(&self, targets: &[String], keys: &[String]) -> Option<String> {
+    pub async fn before_removal(&self, targets: &[String], keys: &[String]) -> Result<Option<String>, ObjectError> {
         let removed = without_folders(keys);
         if self.objects.options.cluster_only || are_in_steps(&removed, keys) {
-            return None;
+            return Ok(None);
         }
 
-        let unsafe_delete = |error| format!("the delete goes ahead, and may leave the origin no checkpoint: {error}");
-        let survey = match self.survey(&parents(targets), &removed, NEIGHBOURS_MAX).await {
-            Ok(survey) if survey.removed_in_cluster == removed.len() => return None,
-            Ok(survey) => survey,
-            Err(error) => return Some(unsafe_delete(error)),
-        };
+        let parents = parents(targets);
+        let survey = self.survey(&parents, &removed, NEIGHBOURS_MAX).await?;
+        if survey.removed_in_cluster == removed.len() {
+            return Ok(None);
+        }
         if let Err(error) = self.for_uploads(survey.due).await {
-            return Some(unsafe_delete(error));
+            // The saves that an origin refuses must still rotate, or they would fill the journals.
+            let is_harmless = self.are_only_in_cluster(&parents, &removed).await.unwrap_or(false);
+            return if is_harmless { Ok(None) } else { Err(error) };
         }
 
-        let url = url_of(&self.objects, &survey.cut_in?);
-        Some(format!("the delete has waited only for uploads among the first {NEIGHBOURS_MAX} objects in {url}"))
+        Ok(survey.cut_in.map(|folder| {
+            let url = url_of(&self.objects, &folder);
+            format!("the delete has waited only for uploads among the first {NEIGHBOURS_MAX} objects in {url}")
+        }))
+    }
+
+    /// Whether the origin has none of `removed`, which lie in `folders`, and is receiving none.
+    #[boxed]
+    async fn are_only_in_cluster(&self, folders: &[&str], removed: &BTreeSet<&str>) -> Result<bool, ObjectError> {
+        let Survey { unsent, .. } = self.survey(folders, removed, NEIGHBOURS_MAX).await?;
+        if unsent.len() < removed.len() {
+            return Ok(false);
+        }
+        // The delete of an overwrite also removes the earlier version from the origin.
+        if self.objects.overwrites() {
+            let limit = self.objects.limit()?;
+            for key in &unsent {
+                let mark = self.objects.shards().stat(key, limit.step()).await?.mark;
+                if self.objects.origin().stat_fresh(key, mark, limit.step()).await?.is_some() {
+                    return Ok(false);
+                }
+            }
+        }
+        Ok(true)
     }
 
     /// Waits before a sync deletes `keys` from `folder`, which is empty or ends with a slash.
@@ -230,8 +259,11 @@ impl Survey {
                 if may_arrive(&stat) || stat.state == Some(UploadState::Failed) {
                     self.due.push(stat);
                 }
-            } else if matches!(stat.state, Some(UploadState::Manual | UploadState::Never)) {
-                self.removed_in_cluster += 1;
+            } else if !matches!(stat.state, None | Some(UploadState::Uploading | UploadState::Uploaded)) {
+                if matches!(stat.state, Some(UploadState::Manual | UploadState::Never)) {
+                    self.removed_in_cluster += 1;
+                }
+                self.unsent.push(stat.key);
             }
         }
     }

@@ -76,7 +76,8 @@ class Deletes(Base):
         await complete_async(_rules.await_successors(entries, self._prune_timeout))
         if recursive and not self._cluster_only:
             named = await self._entries(literal_paths)
-            await complete_async(_rules.await_uploads_beside(named, entries, self._removal_timeout))
+            if not await complete_async(_rules.await_uploads_beside(named, entries, self._removal_timeout)):
+                return
 
         watches = await complete_async(_rules.watch(entries))
         await self._delete(paths, cluster_only=cluster_only)

@@ -11,7 +11,7 @@ use crate::{
             markers::{Left, Removal},
             metadata::{Row, report},
             warn,
-            watches::{Watches, upload_wait},
+            watches::{Watches, judge_wait, upload_wait},
         },
         values::{close, remove::Scope, tally::missing},
     },
@@ -138,7 +138,8 @@ pub(crate) async fn rm(
         Ok((fields, format!("{name}: {text}")))
     };
     if args.recursive && !args.dry_run && !args.cluster_only {
-        await_uploads(&objects, args, scopes, &found, format).await;
+        let waited = await_uploads(&objects, args, scopes, &found, format).await;
+        waited.map_err(|failure| failure.about(|why| format!("nothing is deleted: {why}")))?;
     }
     let mut watches = Watches::default();
     if !args.dry_run {
@@ -154,18 +155,24 @@ pub(crate) async fn rm(
     result
 }
 
-/// Waits for the uploads that may replace the `found` objects in the origin. A failed wait only causes a warning.
-async fn await_uploads(objects: &Objects, args: &RmArgs, scopes: &[Scope], found: &Found, format: Format) {
+/// Waits for the uploads that may replace the `found` objects in the origin.
+async fn await_uploads(
+    objects: &Objects,
+    args: &RmArgs,
+    scopes: &[Scope],
+    found: &Found,
+    format: Format,
+) -> Result<(), Failure> {
     let wait = upload_wait(objects, REMOVAL_TIMEOUT, args.no_wait, format);
     let deleted = found.values().flatten().filter(|stat| stat.state.is_some() || args.include_origin_only);
     let keys: Vec<String> = deleted.map(|stat| stat.key.to_string()).collect();
     let targets: Vec<String> = scopes.iter().map(|scope| String::from_utf8_lossy(&scope.folder).into_owned()).collect();
 
-    // If no successor arrives, the watches say what the delete has cost the run.
-    let (_, warning) = tokio::join!(wait.for_successors(&keys), wait.before_removal(&targets, &keys));
-    if let Some(warning) = warning {
-        warn(&warning, format);
+    let waited = tokio::try_join!(wait.for_successors(&keys), wait.before_removal(&targets, &keys));
+    if let Ok(((), Some(warning))) = &waited {
+        warn(warning, format);
     }
+    judge_wait(waited.map(drop), args.no_wait, format)
 }
 
 /// Removes what S3 tools have put to mark the emptied folders.

@@ -7,11 +7,14 @@ use crate::commands::objects::{
     warn,
 };
 use quarry_client::{
-    ObjectKey, Objects,
+    ObjectError, ObjectKey, Objects,
     rules::{RunWatch, UploadWait},
 };
-use quarry_tools_common::exit::Format;
+use quarry_tools_common::exit::{Failure, Format};
 use std::{collections::BTreeMap, time::Duration};
+
+const WAIT_HINT: &str =
+    "repeat the command later; quarry persist retries a failed upload, and --no-wait does without it";
 
 /// One watch for each namespace that a command changes.
 #[derive(Default)]
@@ -53,6 +56,21 @@ impl Watches {
 pub(super) fn upload_wait(objects: &Objects, timeout: Duration, no_wait: bool, format: Format) -> UploadWait {
     let notify = move |reason: &str| warn(&format!("waiting: {reason}; --no-wait skips this"), format);
     UploadWait::new(objects, if no_wait { Duration::ZERO } else { timeout }, notify)
+}
+
+/// A failed wait stops the command. With `no_wait`, it only causes a warning.
+pub(super) fn judge_wait(waited: Result<(), ObjectError>, no_wait: bool, format: Format) -> Result<(), Failure> {
+    let reason = match waited {
+        Ok(()) => return Ok(()),
+        Err(ObjectError::AwaitsSuccessor { step, .. }) if no_wait => format!("the origin still lacks step {step}"),
+        Err(error) if no_wait => error.to_string(),
+        Err(error @ (ObjectError::AwaitsUploads { .. } | ObjectError::AwaitsSuccessor { .. })) => {
+            return Err(Failure::from(error).hint(WAIT_HINT));
+        }
+        Err(error) => return Err(error.into()),
+    };
+    warn(&format!("not waiting, although {reason}"), format);
+    Ok(())
 }
 
 /// The targets of `jobs` that may replace an object.

@@ -10,7 +10,7 @@ use super::{
 };
 use crate::commands::objects::{
     input::{Input, Source},
-    warn,
+    watches::judge_wait,
 };
 use quarry_client::{
     ObjectError, ObjectKey, ObjectStat, UploadState,
@@ -22,9 +22,6 @@ use std::{
     collections::{BTreeMap, BTreeSet},
 };
 use tokio::sync::OnceCell;
-
-const WAIT_HINT: &str =
-    "repeat the command later; quarry persist retries a failed upload, and --no-wait does without it";
 
 /// The waits of one sync for the uploads in its destination.
 pub(in crate::commands::objects) struct SyncWait {
@@ -42,17 +39,7 @@ impl SyncWait {
     }
 
     fn judge(&self, waited: Result<(), ObjectError>) -> Result<(), Failure> {
-        let reason = match waited {
-            Ok(()) => return Ok(()),
-            Err(ObjectError::AwaitsSuccessor { step, .. }) if self.no_wait => {
-                format!("the origin still lacks step {step}")
-            }
-            Err(error) if self.no_wait => error.to_string(),
-            Err(error @ ObjectError::AwaitsUploads { .. }) => return Err(Failure::from(error).hint(WAIT_HINT)),
-            Err(error) => return Err(error.into()),
-        };
-        warn(&format!("not waiting, although {reason}"), self.format);
-        Ok(())
+        judge_wait(waited, self.no_wait, self.format)
     }
 }
 
