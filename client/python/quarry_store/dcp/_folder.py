@@ -28,7 +28,7 @@ METADATA = Rules.METADATA
 TIMEOUT = 60.0
 """The default limit of each step of a transfer, in seconds. A failed save costs more than a long wait."""
 
-_PART = re.compile(r"__\d+_\d+\.save-[0-9a-f]{16}\.distcp|save-[0-9a-f]{16}/.+")
+_PART = re.compile(r"__\d+_\d+\.save-[0-9a-f]{16}\.distcp|save-[0-9a-f]{16}(/.+|\.milestone|\.best-step-\d+)")
 _NOTICE = ".removing-leftovers"
 _SWEEP_TIMEOUT = 20.0
 """How long a save waits for the origin to delete leftovers. The cluster continues afterwards."""
@@ -101,6 +101,7 @@ class Folder:
 
     def commit(self, metadata: bytes, parts: Sequence[ObjectStat], options: PutOptions, elapsed: float) -> None:
         """Completes the checkpoint. `elapsed` is the number of seconds since before the first part was put."""
+        parts = [*parts, *self._put_marks(options)]
         options = marker_options(self._create_once(options), parts, elapsed)
         try:
             marker = self.objects.put(self.key(METADATA), metadata, **options)
@@ -124,6 +125,12 @@ class Folder:
             self.objects.persist(self.key(METADATA), timeout)
         except BatchError as error:
             raise error.errors[0] from None
+
+    def _put_marks(self, options: PutOptions) -> list[ObjectStat]:
+        """Repeats the marks in the marker's user metadata as empty files, which survive a copy through a disk."""
+        names = Rules.missing_marks(dict(options.get("metadata") or {}), [])
+        plain = options | {"metadata": None}
+        return [self.objects.put(self.key(unique_name() + name), b"", **plain) for name in names]
 
     def _create_once(self, options: PutOptions) -> PutOptions:
         options = options.copy()

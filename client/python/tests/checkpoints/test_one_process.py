@@ -237,7 +237,7 @@ def test_only_every_nth_step_is_uploaded_and_the_others_lose_their_metadata_firs
     with pytest.raises(qs.UploadError):
         QuarryWriter(run, 3).wait_for_origin(120)
     assert [path.name for path in (cluster.origin_folder / run.objects.name / "run").iterdir()] == ["step-2"]
-    assert [it.ttl for it in run.objects.scan(run.key(2))] == [None, None]
+    assert [it.ttl for it in run.objects.scan(run.key(2))] == [None] * 3
     metadata, shard = run.objects.scan(run.key(3))
     assert 3000 < metadata.ttl < shard.ttl <= 3600
     assert run.latest().step == 3

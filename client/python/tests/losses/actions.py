@@ -272,7 +272,10 @@ class Prune(Action):
     def intent(self, now: Reading, data: bytes) -> Intent:
         doomed = _prunable(now, self.run, self.keep, {})
         for checkpoint in now.of_run(self.run):
-            if self.keep_every and checkpoint.step % self.keep_every == 0 and checkpoint.lasts:
+            folder = dirname(checkpoint.marker)
+            marks = [it for it in now.within(folder) if dirname(it) == folder and it.endswith(".milestone")]
+            is_marked = self.keep_every is None and checkpoint.is_plain and any(now[it].lasts for it in marks)
+            if (is_marked or (self.keep_every and checkpoint.step % self.keep_every == 0)) and checkpoint.lasts:
                 doomed -= checkpoint.files.keys()
         return Intent(may_delete=doomed)
 

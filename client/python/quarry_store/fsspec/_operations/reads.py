@@ -10,16 +10,19 @@ import uuid
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from fsspec.callbacks import DEFAULT_CALLBACK
 
 from ..._core.calls import complete_async, in_thread
+from ..._native import Rules
+from ..._object_stat import ObjectStat
 from ..._objects import handles
 from ...errors import ConflictError
 from .. import _checkpoints, _ranges
 from .._entry import Entry
-from .._names import is_marker
+from .._names import METADATA, is_marker
 from .._plan import Pair, plan_get, warn_of_folder
 from .._ranges import Bounds
 from .base import Base
@@ -89,7 +92,10 @@ class Reads(Base):
 
         async def download(pair: Pair) -> None:
             if is_marker(pair.source) and plan.order != "any":
-                await complete_async(_checkpoints.check_source(await self._entry(pair.source)))
+                marker = await self._entry(pair.source)
+                await complete_async(_checkpoints.check_source(marker))
+                if os.path.basename(pair.target) == METADATA and (stat := await complete_async(marker.stat())):
+                    _write_marks(Path(pair.target).parent, stat)
             with callback.branched(*pair) as child:
                 await self._get_file(*pair, callback=child)
             if not recursive and os.path.isdir(pair.target):
@@ -113,6 +119,13 @@ class Reads(Base):
                     data = await complete_async(opened.read(span))
                 await in_thread(partial(file.write, data))
                 callback.relative_update(len(data))
+
+
+def _write_marks(folder: Path, marker: ObjectStat) -> None:
+    """Keeps the marks of a checkpoint, such as that of a milestone, since a file has no user metadata."""
+    folder.mkdir(parents=True, exist_ok=True)
+    for name in Rules.missing_marks(dict(marker.metadata), os.listdir(folder)):
+        (folder / name).touch()
 
 
 @contextmanager
