@@ -30,8 +30,6 @@ pub(crate) async fn run(client: &Client, output: &mut impl io::Write) -> Result<
 }
 
 async fn next_number(counters: &Namespace, key: &str) -> Result<u64, Box<dyn Error>> {
-    // Without `fresh`, a get may return a value that another client replaced up to 5 s ago.
-    let counters = counters.fresh();
     loop {
         let (number, version) = match counters.get(key).await? {
             Some(value) => (std::str::from_utf8(&value.bytes)?.parse::<u64>()? + 1, Some(value.version)),

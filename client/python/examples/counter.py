@@ -11,8 +11,7 @@ from quarry_store import ConflictError, Namespace
 
 def next_number(counters: Namespace, key: str) -> int:
     while True:
-        # Without `fresh`, a get may return a value that another client replaced up to 5 s ago.
-        current = counters.get(key, fresh=True)
+        current = counters.get(key)
         number = 1 if current is None else int(bytes(current)) + 1
         try:
             # Without a version, the put succeeds only if the key does not exist.

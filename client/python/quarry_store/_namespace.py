@@ -104,17 +104,19 @@ def put_many(
     return checked(keys, (yield from step(self._native.put(keys, sources(values), terms, timeout))))
 
 
-def get(self: _Base, key: Key, *, fresh: bool = False, timeout: float | None = None) -> Steps[Value | None]:
+def get(self: _Base, key: Key, *, fresh: bool | None = None, timeout: float | None = None) -> Steps[Value | None]:
     """Returns the value, or `None` if the key does not exist.
 
-    Unless `fresh` is set, another client may have replaced or deleted it up to 5 seconds ago. A value whose
-    copies are all damaged raises `IntegrityError`, and a durable one without a copy `LostError`.
+    A `fresh` get sees every earlier write. Any other is faster, but may miss another client's replace or delete for
+    5 seconds. By default, a get is fresh in a durable namespace and not in a cache.
+
+    A value whose copies are all damaged raises `IntegrityError`, and a durable one without a copy `LostError`.
     """
     return single(key, (yield from step(self._native.get([key], fresh, timeout))))
 
 
 def get_many(
-    self: _Base, keys: Iterable[Key], *, fresh: bool = False, timeout: float | None = None
+    self: _Base, keys: Iterable[Key], *, fresh: bool | None = None, timeout: float | None = None
 ) -> Steps[list[Value | None]]:
     """Returns the result of `get` for each key. Items fail independently, with `BatchError`."""
     keys = key_list(keys)
@@ -122,7 +124,7 @@ def get_many(
 
 
 def get_into(
-    self: _Base, key: Key, buffer: Data, *, fresh: bool = False, timeout: float | None = None
+    self: _Base, key: Key, buffer: Data, *, fresh: bool | None = None, timeout: float | None = None
 ) -> Steps[int | None]:
     """Reads the value into the start of `buffer`. Returns its length, or `None` if the key does not exist.
 
@@ -133,7 +135,7 @@ def get_into(
 
 
 def get_into_many(
-    self: _Base, items: Items, *, fresh: bool = False, timeout: float | None = None
+    self: _Base, items: Items, *, fresh: bool | None = None, timeout: float | None = None
 ) -> Steps[list[int | None]]:
     """Runs `get_into` for a mapping or pairs of key and buffer. Items fail independently, with `BatchError`."""
     keys, buffers = split(items)

@@ -30,8 +30,12 @@ impl Namespace {
         Ok(namespace.clone())
     }
 
-    fn reader(&self, fresh: bool) -> Result<quarry_client::Namespace, Exception> {
-        self.handle().map(|namespace| if fresh { namespace.fresh() } else { namespace })
+    fn reader(&self, fresh: Option<bool>) -> Result<quarry_client::Namespace, Exception> {
+        self.handle().map(|namespace| match fresh {
+            Some(true) => namespace.fresh(),
+            Some(false) => namespace.cached(),
+            None => namespace,
+        })
     }
 }
 
@@ -69,7 +73,7 @@ impl Namespace {
         Call::lending(loans, timeout, async move { Ok(items(namespace.put_many(batch).await, |it| it.to_string())) })
     }
 
-    fn get(&self, keys: Vec<Bound<'_, PyAny>>, fresh: bool, timeout: Option<f64>) -> PyResult<Call> {
+    fn get(&self, keys: Vec<Bound<'_, PyAny>>, fresh: Option<bool>, timeout: Option<f64>) -> PyResult<Call> {
         let namespace = self.reader(fresh)?;
         let keys = arguments::keys(&keys)?;
         Call::new(timeout, async move { Ok(items(namespace.get_many(&keys).await, |it| it.map(Value::new))) })
@@ -79,7 +83,7 @@ impl Namespace {
         &self,
         keys: Vec<Bound<'_, PyAny>>,
         buffers: Vec<Bound<'_, PyAny>>,
-        fresh: bool,
+        fresh: Option<bool>,
         timeout: Option<f64>,
     ) -> PyResult<Call> {
         let namespace = self.reader(fresh)?;

@@ -65,6 +65,26 @@ def test_a_fresh_get_sees_the_write_of_another_client(cluster: LocalCluster, nam
     assert namespace.get("key", fresh=True) == b"new"
 
 
+def test_a_durable_get_is_fresh_unless_it_asks_for_the_cache(
+    cluster: LocalCluster, client: Client, namespace: Namespace
+) -> None:
+    writer = client.create_namespace(f"{namespace.name}-fresh", durable=True)
+    with cluster.connect() as other:
+        reader, buffer = other.namespace(writer.name), bytearray(3)
+        writer.put("key", b"old")
+        assert reader.get("key") == b"old"
+        writer.put("key", b"new", replace=True)
+        assert (reader.get_into("key", buffer), buffer) == (3, b"new")
+
+        def asks_no_meta_node() -> bool:
+            before = other.stats().calls["Resolve"]
+            return reader.get("key", fresh=False) == b"new" and other.stats().calls["Resolve"] == before
+
+        eventually(asks_no_meta_node)
+        writer.delete("key")
+        assert reader.get("key") is None
+
+
 def test_items_of_a_batch_fail_independently_and_errors_can_be_pickled(namespace: Namespace) -> None:
     namespace.put("b", b"old")
     with pytest.raises(qs.BatchError, match=r"key 'b'.*1 of 3") as failed:

@@ -17,7 +17,7 @@ use crate::{
     write::{Put, put_options::PutOptions},
 };
 use bytes::Bytes;
-use quarry_wire::{key::Key, version::Version};
+use quarry_wire::{grant::Class, key::Key, version::Version};
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
 
@@ -34,8 +34,9 @@ use tokio::time::Instant;
 /// # Order
 ///
 /// Two writes of one key in the same `put_many` take effect in any order. A client reads its own writes: a get that
-/// starts after a put or delete has returned sees that write or a later one. A get may miss writes of *other* clients
-/// for the length of a lease (see [`Options::lease`](crate::Options::lease)), unless it uses [`fresh`](Self::fresh).
+/// starts after a put or delete has returned sees that write or a later one. Whether it sees the writes of *other*
+/// clients depends on the handle, which starts [`fresh`](Self::fresh) in a durable namespace and
+/// [`cached`](Self::cached) in a cache.
 #[derive(Clone, Debug)]
 pub struct Namespace {
     shared: Arc<Shared>,
@@ -46,7 +47,8 @@ pub struct Namespace {
 
 impl Namespace {
     pub(crate) fn new(shared: Arc<Shared>, info: NamespaceInfo) -> Self {
-        Self { shared, info: Arc::new(info), fresh: false, put_options: PutOptions::new() }
+        let fresh = info.class == Class::Durable;
+        Self { shared, info: Arc::new(info), fresh, put_options: PutOptions::new() }
     }
 
     pub(crate) const fn shared(&self) -> &Arc<Shared> {
@@ -66,10 +68,18 @@ impl Namespace {
         &self.info
     }
 
-    /// Returns a handle whose gets bypass the cache, so they see every write acknowledged before they start.
+    /// Returns a handle whose gets see every write acknowledged before they start. Each asks a majority of the key's
+    /// shard. This is the default in a durable namespace.
     #[must_use]
     pub fn fresh(&self) -> Self {
         Self { fresh: true, ..self.clone() }
+    }
+
+    /// Returns a handle whose gets ask no meta node while they have a [lease](crate::Options::lease) on the value. For
+    /// that long, they may miss another client's replace or delete. This is the default in a cache namespace.
+    #[must_use]
+    pub fn cached(&self) -> Self {
+        Self { fresh: false, ..self.clone() }
     }
 
     /// Returns a handle whose puts and reservations use `options`. They fail with [`PutError::InvalidOption`] if an

@@ -3,7 +3,7 @@
 use crate::{
     content, durable_cluster,
     fake_cluster::{FakeCluster, journals::PageFault},
-    patiently, until,
+    patiently, timeless, until,
 };
 use quarry_client::{
     Availability, Client, GetError, Key, Namespace, NamespaceSpec, NodeId, Options, PinError, PutMode,
@@ -45,8 +45,23 @@ async fn values_outside_memory_are_located_in_one_call_and_streamed_from_all_hol
     assert_eq!((client.stats().control_calls["Locate"], client.stats().fabric_reads), (1, 0));
     assert_eq!(fake.faults().journals.reads.iter().filter(|node| **node == 11).count(), 10);
     fake.faults().journals.cold = false;
-    values.get(&keys[1]).await.unwrap().unwrap();
+    values.cached().get(&keys[1]).await.unwrap().unwrap();
     assert_eq!(client.stats().cache_hits, 0, "a location without copies is not cached");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_durable_get_sees_the_replace_and_the_delete_of_another_client_unless_it_is_cached() {
+    let (fake, _client, values) = durable_cluster(2, Options::default()).await;
+    let other = fake.connect(timeless()).await;
+    let theirs = other.namespace(&values.info().name).await.unwrap();
+    let get = async |handle: &Namespace| handle.get("key").await.unwrap().map(|value| value.bytes);
+    values.put("key", "one").await.unwrap();
+    assert_eq!(get(&theirs).await.unwrap(), "one");
+    values.put_with("key", "two", PutMode::Replace).await.unwrap();
+    assert_eq!(get(&theirs.cached()).await.unwrap(), "one");
+    assert_eq!(get(&theirs).await.unwrap(), "two");
+    values.delete("key").await.unwrap();
+    assert_eq!(get(&theirs).await, None);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -87,7 +87,7 @@ async fn open(client: &Client, name: &str) -> Result<Namespace, String> {
     let namespace = client.namespace(name).await.map_err(|error| error.to_string())?;
     let is_durable = namespace.info().class == Class::Durable;
     if is_durable && client.object_policy(name).await.map_err(|error| error.to_string())?.is_none() {
-        return Ok(namespace.fresh());
+        return Ok(namespace);
     }
     Err(format!("{name} is not a namespace of durable values"))
 }
