@@ -19,7 +19,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
 }
 
 pub(crate) async fn run(client: &Client, output: &mut impl io::Write) -> Result<(), Box<dyn Error>> {
-    // The origin could also be s3://BUCKET. `overwrite` lets a second run replace the object.
+    // The origin could also be s3://BUCKET/PREFIX. `overwrite` lets a second run replace the object.
     let spec = ObjectsSpec::new(NAMESPACE).origin("folder://example-objects".parse()?).overwrite(true);
     let objects = match client.create_objects(spec).await {
         Err(ObjectError::Namespace(NamespaceError::Exists { .. })) => client.objects(NAMESPACE).await?,

@@ -57,9 +57,10 @@ async fn small_objects_are_uploaded_without_parts_and_under_the_origins_etags() 
             stored.unwrap();
         }
         site.objects.persist(&items.map(|(key, _)| ObjectKey::new(key).unwrap()), PATIENCE).await;
-        let mirror = site.mirror().await;
-        for (key, length) in items {
-            let (ours, theirs) = (site.assert_uploads(key, length).await, mirror.stat(key).await.unwrap().unwrap());
+        let uploaded = join_all(items.map(|(key, length)| site.assert_uploads(key, length))).await;
+        site.forget().await;
+        for ((key, _), ours) in items.into_iter().zip(uploaded) {
+            let theirs = site.stat(key).await;
             assert_eq!((ours.etag, ours.version, ours.checksum), (theirs.etag, theirs.version, theirs.checksum));
             if backend != Backend::Folder {
                 assert_eq!([Step::Begin, Step::Stage].map(|step| site.store.count(step, &format!("/{key}"))), [0, 0]);

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 async fn objects_are_uploaded_read_and_deleted(rig: &Rig, backend: Backend) {
     let site = rig.site(backend).await;
-    let mirror = site.mirror().await;
+    let mut uploads = Vec::new();
     let cases = [("empty", 0), ("run 7/é+%41&<b>?#.bin", SMALL), ("two-parts", TWO_PARTS)];
     for (key, length) in cases {
         let metadata = quarry_client::Metadata::new([("Run-Id", "7"), ("mtime", "1.5")]).unwrap();
@@ -26,24 +26,33 @@ async fn objects_are_uploaded_read_and_deleted(rig: &Rig, backend: Backend) {
 
         let uploaded = site.assert_uploads(key, length).await;
         assert!(uploaded.cached && uploaded.etag.is_some() && uploaded.uploaded_bytes == put.length, "{uploaded:?}");
-        let stored = mirror.stat(key).await.unwrap().unwrap();
-        assert_eq!((stored.version, stored.checksum, stored.state), (put.version, checksum, None));
-        assert_eq!((stored.content_type.as_deref(), stored.etag), (Some("text/x-test; v=1"), uploaded.etag));
-        assert_eq!((&uploaded.metadata, &stored.metadata), (&metadata, &metadata));
-        assert!(put.modified.is_some() && put.modified == uploaded.modified && stored.modified.is_some());
-        assert!(mirror.get(key).await.unwrap().unwrap() == content(key, length));
+        assert!(uploaded.metadata == metadata && put.modified.is_some() && put.modified == uploaded.modified);
+        assert_eq!((uploaded.version, uploaded.checksum), (put.version, checksum));
         assert_fails!(site.objects.put(key, "again").await, ObjectError::Exists { version, .. } if version == put.version);
+        uploads.push(uploaded);
     }
     assert_eq!(site.keys("", 2).await, cases.map(|(key, _)| key));
 
-    for (key, _) in cases {
-        let first = site.stat(key).await.version;
-        assert_eq!(site.objects.delete(key).await.unwrap(), Deletion::Done);
-        site.assert_gone(key).await;
-        assert_eq!(site.objects.delete(key).await.unwrap(), Deletion::NotFound);
-        assert_ne!(site.put(key, 77).await.version, first);
-        site.assert_uploads(key, 77).await;
-        site.assert_reads(key, 77).await;
+    site.forget().await;
+    for ((key, length), uploaded) in cases.into_iter().zip(uploads) {
+        let stored = site.stat(key).await;
+        assert_eq!((stored.version, stored.checksum, stored.state), (uploaded.version, uploaded.checksum, None));
+        assert_eq!((stored.content_type.as_deref(), stored.etag), (Some("text/x-test; v=1"), uploaded.etag));
+        assert!(stored.metadata == uploaded.metadata && stored.modified.is_some());
+        site.assert_reads(key, length).await;
+    }
+
+    // The first round deletes what only the origin has, and the second what the first has put.
+    for objects in [site.objects.with_options(ObjectOptions::new().include_origin_only(true)), site.objects.clone()] {
+        for (key, _) in cases {
+            let first = site.stat(key).await.version;
+            assert_eq!(objects.delete(key).await.unwrap(), Deletion::Done);
+            site.assert_gone(key).await;
+            assert_eq!(objects.delete(key).await.unwrap(), Deletion::NotFound);
+            assert_ne!(site.put(key, 77).await.version, first);
+            site.assert_uploads(key, 77).await;
+            site.assert_reads(key, 77).await;
+        }
     }
 }
 

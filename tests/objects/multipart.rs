@@ -66,7 +66,8 @@ async fn parts_in_any_order_and_from_two_clients_are_read_uploaded_and_read_thro
 
     site.persist("key").await.unwrap();
     site.assert_uploads("key", CUTS[4]).await;
-    assert!(site.mirror().await.get("key").await.unwrap().unwrap() == bytes);
+    site.forget().await;
+    assert!(site.objects.get("key").await.unwrap().unwrap() == bytes);
 }
 
 #[tokio::test]

@@ -61,19 +61,28 @@ async fn conditions_hold_also_for_an_object_that_only_the_origin_has() {
     let second = site.put_with("key", 2, ObjectOptions::new().if_version(first)).await.version.unwrap();
     site.assert_uploads("key", 2).await;
 
-    let mirror = site.mirror().await;
-    assert!(!mirror.overwrites() && mirror.put("key", "new").await.unwrap_err().to_string().contains("overwrite"));
-    assert!(put(&mirror, ObjectOptions::new().if_version(second)).await.unwrap_err().to_string().contains("overwrite"));
-    site.client.set_namespace(&mirror.info().name, NamespaceChange::new().overwrite(true)).await.unwrap();
-    let mirror = site.client.objects(&mirror.info().name).await.unwrap();
-    for objects in [&site.objects, &mirror] {
-        assert!(objects.overwrites());
-        assert!(matches!(put(objects, ObjectOptions::new().if_absent()).await, Err(ObjectError::Exists { .. })));
-        let stale = put(objects, ObjectOptions::new().if_version(first)).await;
+    let assert_conditions = async || {
+        let absent = put(&site.objects, ObjectOptions::new().if_absent()).await;
+        assert!(matches!(absent, Err(ObjectError::Exists { .. })), "{absent:?}");
+        let stale = put(&site.objects, ObjectOptions::new().if_version(first)).await;
         assert!(matches!(stale, Err(ObjectError::VersionMismatch { found, .. }) if found == Some(second)), "{stale:?}");
-    }
+    };
+    assert_conditions().await;
+    site.forget().await;
+    assert_conditions().await;
+
+    let name = &site.objects.info().name;
+    let set = async |overwrite| {
+        site.client.set_namespace(name, NamespaceChange::new().overwrite(overwrite)).await.unwrap();
+        site.client.objects(name).await.unwrap()
+    };
+    let once = set(false).await;
+    assert!(!once.overwrites() && once.put("key", "new").await.unwrap_err().to_string().contains("overwrite"));
+    assert!(put(&once, ObjectOptions::new().if_version(second)).await.unwrap_err().to_string().contains("overwrite"));
+    let again = set(true).await;
+    assert!(again.overwrites());
     let options = ObjectOptions::new().if_version(second).wait_for_origin(PATIENCE);
-    assert_eq!(put(&mirror, options).await.unwrap().state, Some(UploadState::Uploaded));
+    assert_eq!(put(&again, options).await.unwrap().state, Some(UploadState::Uploaded));
     assert_eq!(site.store.get("key").await.unwrap(), "new");
 }
 
@@ -123,17 +132,19 @@ async fn a_conditional_delete_spares_every_other_object() {
     let delete = async |objects: &Objects, stat: &ObjectStat| {
         objects.with_options(ObjectOptions::new().if_unchanged(stat).include_origin_only(true)).delete(&stat.key).await
     };
-    let (old, new) = (site.put("key", 1).await, site.put("key", 2).await);
-    site.assert_uploads("key", 2).await;
-    let mirror = site.mirror().await;
-    for objects in [&site.objects, &mirror] {
-        assert_fails!(delete(objects, &old).await, ObjectError::VersionMismatch { found, .. } if found == new.version);
+    for has_record in [true, false] {
+        let (old, new) = (site.put("key", 1).await, site.put("key", 2).await);
+        site.assert_uploads("key", 2).await;
+        if !has_record {
+            site.forget().await;
+        }
+        let stale = delete(&site.objects, &old).await;
+        assert_fails!(stale, ObjectError::VersionMismatch { found, .. } if found == new.version);
+        site.assert_reads("key", 2).await;
+        assert_eq!(delete(&site.objects, &new).await.unwrap(), Deletion::Done);
+        assert_eq!(site.store.get("key").await, None);
+        assert_eq!(delete(&site.objects, &new).await.unwrap(), Deletion::NotFound);
     }
-    site.assert_reads("key", 2).await;
-    assert_eq!(delete(&mirror, &new).await.unwrap(), Deletion::Done);
-    assert_eq!(site.store.get("key").await, None);
-    assert_eq!(delete(&site.objects, &new).await.unwrap(), Deletion::Done);
-    assert_eq!(delete(&site.objects, &new).await.unwrap(), Deletion::NotFound);
 
     site.store.put("theirs", "first").await;
     let first = site.stat("theirs").await;

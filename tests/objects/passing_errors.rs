@@ -7,7 +7,7 @@ use crate::{
     store::{Backend, Store},
 };
 use futures::future::join_all;
-use quarry_client::{ObjectOptions, ObjectsSpec, UploadMode, UploadState};
+use quarry_client::{ObjectOptions, ObjectsSpec, Unuploaded, UploadMode, UploadState};
 use quarry_origin_emulators::{REJECTIONS, SERVER_ERRORS};
 use quarry_tests::{cluster::fresh_name, eventually, rounds::rounds};
 use std::{
@@ -37,10 +37,13 @@ async fn rig() -> Arc<Rig> {
 /// A namespace whose store has passed the check of conditional writes. That check can outlast the creation, and it starts
 /// again with a new key if its first request fails, so an injection into that request would fail it for ever.
 async fn checked_site(rig: &Rig, backend: Backend) -> Site {
-    let site = rig.site_with(backend, |spec| spec.overwrite(true)).await;
-    let other = site.mirror().await.with_options(ObjectOptions::new().wait_for_origin(PATIENCE));
-    other.put("check", content("check", 1)).await.unwrap();
-    site
+    // An earlier namespace runs that check, because only a new one probes its right to write, with an abort.
+    let earlier = rig.site(backend).await;
+    earlier.put_with("check", 1, ObjectOptions::new().wait_for_origin(PATIENCE)).await;
+    let Site { client, objects, store } = earlier;
+    client.delete_namespace(&objects.info().name, Unuploaded::Refuse).await.unwrap();
+    let spec = ObjectsSpec::new(fresh_name("objects")).origin(store.url()).overwrite(true);
+    Site { objects: client.create_objects(spec).await.unwrap(), client, store }
 }
 
 /// Uploads, reads, lists and deletes objects of both sizes. Returns the kinds of request that have met an error.
@@ -185,7 +188,10 @@ async fn a_store_that_rejects_conditional_commits_gets_only_namespaces_that_neve
     let rig = rig().await;
     let (client, store) = (rig.client().await, rig.store(Backend::S3).await);
     store.inject(Injection::new(&[Step::Commit], &[(400, "NotImplemented")], Duration::MAX));
-    let spec = || ObjectsSpec::new(fresh_name("objects")).origin(store.url());
+    let spec = || {
+        let name = fresh_name("objects");
+        ObjectsSpec::new(&name).origin(format!("{}/{name}", store.url()).parse().unwrap())
+    };
     // A creation does not wait for a slow check.
     let create = async || client.create_objects(spec()).await.err();
     let error = eventually(PATIENCE, "the namespace is refused", create).await.to_string();

@@ -22,8 +22,11 @@ async fn ranges_across_pages_are_exact_from_the_journals_and_from_the_origin() {
     site.put("key", LENGTH).await;
     site.assert_uploads("key", LENGTH).await;
     let bytes = content("key", LENGTH);
-    for objects in [site.objects.clone(), site.mirror().await] {
-        let object = objects.open("key").await.unwrap().unwrap();
+    for has_pages in [true, false] {
+        if !has_pages {
+            site.forget().await;
+        }
+        let object = site.objects.open("key").await.unwrap().unwrap();
         let edges = [(0, 1), (7, 7), (PAGE - 1, PAGE + 1), (PAGE, 2 * PAGE), (PAGE - 3, 2 * PAGE + 3)];
         for (start, end) in edges.into_iter().chain([(LENGTH - 1, LENGTH + 9), (LENGTH, LENGTH + 9)]) {
             let (expected, range) = (&bytes[start..end.min(LENGTH)], start as u64..end as u64);
@@ -75,6 +78,49 @@ async fn a_changed_origin_object_is_revalidated_and_never_mixed_with_its_older_s
 
         site.store.remove("key").await;
         soon("the removal is noticed", async || site.objects.stat("key").await.unwrap().is_none().then_some(())).await;
+    }
+}
+
+#[tokio::test]
+async fn an_uploaded_object_that_another_program_replaces_shows_in_reads_and_listings() {
+    let rig = Rig::shared().await;
+    let check = async |backend| {
+        let site = rig.site_with(backend, |spec| spec.revalidate_after(Duration::from_millis(200))).await;
+        for key in ["listed", "read", "removed", "same"] {
+            site.put(key, SMALL).await;
+            site.assert_uploads(key, SMALL).await;
+        }
+        site.store.remove("removed").await;
+        for key in ["listed", "read"] {
+            site.store.put(key, "new").await;
+        }
+        soon("a get returns it", async || site.objects.get("read").await.unwrap().filter(|it| it == "new")).await;
+        let is_listed = async || site.objects.list("listed", None, 1).await.unwrap().entries[0].length == 3;
+        soon("a listing shows it", async || is_listed().await.then_some(())).await;
+        for key in ["removed", "same"] {
+            site.assert_reads(key, SMALL).await;
+            assert!(site.stat(key).await.cached, "{backend:?}: {key}");
+        }
+    };
+    join_all(Backend::ALL.map(check)).await;
+}
+
+#[tokio::test]
+async fn a_slow_origin_holds_up_no_read_of_pages_and_its_replacement_still_shows() {
+    let rig = Rig::shared().await;
+    let site = rig.site_with(Backend::S3, |spec| spec.revalidate_after(Duration::ZERO)).await;
+    for key in ["kept", "replaced"] {
+        site.put(key, SMALL).await;
+        site.assert_uploads(key, SMALL).await;
+    }
+    site.store.add_latency(Duration::from_millis(400));
+    site.store.put("replaced", "new").await;
+    soon("a get returns it", async || site.objects.get("replaced").await.unwrap().filter(|it| it == "new")).await;
+
+    // A read that waited for the origin would reach its timeout.
+    site.store.add_latency(HOUR);
+    for _ in 0..20 {
+        site.assert_reads("kept", SMALL).await;
     }
 }
 

@@ -5,6 +5,7 @@ use crate::{
     store::{Backend, Cloud, Store},
 };
 use quarry_client::{Client, ObjectsSpec, Options};
+use quarry_proto::v1;
 use quarry_tests::{
     LocalSpec, Member, Signal, TestCluster, calls,
     cluster::{SHARD, fresh_name},
@@ -100,6 +101,16 @@ impl Rig {
         let spec = change(ObjectsSpec::new(fresh_name("objects")).origin(store.url()));
         let objects = client.create_objects(spec).await.unwrap();
         Site { client, objects, store }
+    }
+
+    /// The ETag that a data node finds in the origin now.
+    pub(crate) async fn origin_etag(&self, site: &Site, key: &str) -> String {
+        let (namespace, key) = (site.objects.info().id.0, key.to_owned().into());
+        let mark = v1::MissMark { shard: SHARD, deletes: Some(v1::Ordinal::default()), ..Default::default() };
+        let request = v1::StatOriginRequest { namespace, key, mark: Some(mark), fresh: true };
+        let node = calls::connect(&self.cluster.address(self.cluster.data_nodes()[0])).await.unwrap();
+        let reply = v1::origins_client::OriginsClient::new(node).stat_origin(request).await.unwrap();
+        reply.into_inner().object.unwrap().etag
     }
 
     pub(crate) async fn leader(&self) -> Member {

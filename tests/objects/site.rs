@@ -3,10 +3,10 @@
 use crate::store::Store;
 use bytes::Bytes;
 use quarry_client::{
-    Client, Deletion, ObjectError, ObjectKey, ObjectOptions, ObjectStat, Objects, ObjectsSpec, PAGE_PAYLOAD_BYTES,
+    Client, Deletion, ObjectError, ObjectKey, ObjectOptions, ObjectStat, Objects, PAGE_PAYLOAD_BYTES, Unuploaded,
     UploadMode, UploadState, with_deadline,
 };
-use quarry_tests::{cluster::fresh_name, eventually, seed::pattern};
+use quarry_tests::{eventually, seed::pattern};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -134,9 +134,10 @@ impl Site {
         }
     }
 
-    /// Another namespace on the same origin, which knows the objects only from there.
-    pub(crate) async fn mirror(&self) -> Objects {
-        self.client.create_objects(ObjectsSpec::new(fresh_name("mirror")).origin(self.store.url())).await.unwrap()
+    /// Clears the namespace, which then knows its objects only from the origin.
+    pub(crate) async fn forget(&self) {
+        let clear = self.client.clear_namespace(&self.objects.info().name, Unuploaded::Refuse);
+        with_deadline(Instant::now() + PATIENCE, Box::pin(clear)).await.unwrap();
     }
 
     fn name(&self, key: &str) -> String {

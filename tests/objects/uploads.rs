@@ -126,7 +126,7 @@ async fn a_paused_leader_and_its_successor_upload_one_object_once() {
     rig.cluster.assert_converged().await;
     for (site, key, etag) in etags {
         assert_eq!(site.assert_uploads(key, ONE_PART).await.etag, etag);
-        assert_eq!(site.mirror().await.stat(key).await.unwrap().unwrap().etag, etag);
+        assert_eq!(Some(rig.origin_etag(site, key).await), etag);
     }
 }
 

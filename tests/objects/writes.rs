@@ -5,7 +5,7 @@ use crate::{
     site::{PAGE, PATIENCE, SMALL, assert_fails, content},
     store::Backend,
 };
-use futures::{StreamExt as _, TryStreamExt as _, future::try_join_all, stream};
+use futures::{StreamExt as _, future::try_join_all, stream};
 use quarry_client::{ObjectError, ObjectKey, ObjectOptions, UploadState};
 use quarry_proto::v1;
 use quarry_tests::{calls, cluster::SHARD, rounds::rounds};
@@ -111,10 +111,8 @@ async fn a_thousand_small_objects_are_uploaded_listed_and_deleted() {
         for result in site.objects.persist(&keys, 3 * PATIENCE).await {
             assert_eq!(result.unwrap().state, Some(UploadState::Uploaded));
         }
-        let mirror = &site.mirror().await;
-        let read = |name| async move { mirror.get(name).await.map(|found| (name, found)) };
-        let found: Vec<(&String, _)> = stream::iter(&names).map(read).buffered(32).try_collect().await.unwrap();
-        assert!(found.into_iter().all(|(name, found)| found == Some(content(name, 100))));
+        let read = |name: String| async move { assert!(site.store.get(&name).await == Some(content(&name, 100))) };
+        stream::iter(names.clone()).for_each_concurrent(32, read).await;
 
         stream::iter(&names).for_each_concurrent(32, |name| site.delete(name)).await;
         assert_eq!(site.keys("", 300).await, [""; 0]);

@@ -4,7 +4,7 @@
 //! `state` is `None` is known only to the origin, and one that is `cached` has its pages in the journals.
 
 use super::{Objects, error::ObjectError, types::ObjectStat};
-use quarry_wire::object::{ObjectKey, OriginUrl, UploadState};
+use quarry_wire::object::{ObjectKey, UploadState};
 use std::{
     collections::{BTreeMap, BTreeSet},
     ffi::OsString,
@@ -23,10 +23,6 @@ impl ObjectLocation {
     #[must_use]
     pub fn of_file(path: &Path) -> Self {
         Self(path.into())
-    }
-
-    pub(super) fn of_origin(origin: &OriginUrl) -> Self {
-        Self(origin.to_string().into())
     }
 
     /// Whether the two are equal, or one is a folder that contains the other.

@@ -6,7 +6,6 @@
 use super::{
     Objects,
     error::{ObjectError, OriginFailure},
-    moves::ObjectLocation,
     options::ObjectsSpec,
     requests::origin::failover::{Miss, ask, no_live_node},
     types::{OriginCheck, OriginStep},
@@ -33,43 +32,11 @@ impl Client {
     /// Creates a namespace of objects. If it has an origin, a data node must be able to list that origin.
     ///
     /// # Errors
-    /// [`NamespaceError::Exists`] inside [`ObjectError::Namespace`] if the name is taken; [`ObjectError::Origin`] if
-    /// the check fails; [`ObjectError::InvalidOption`].
+    /// Inside [`ObjectError::Namespace`], [`NamespaceError::Exists`] if the name is taken, and
+    /// [`NamespaceError::Invalid`] if the origin overlaps that of another namespace; [`ObjectError::Origin`] if the
+    /// check fails; [`ObjectError::InvalidOption`].
     pub async fn create_objects(&self, spec: ObjectsSpec) -> Result<Objects, ObjectError> {
-        let objects =
-            calls::call(&self.shared().session, "create_objects", Box::pin(self.send_create_objects(spec))).await?;
-        if let Some(warning) = self.overlap_warning(&objects).await {
-            tracing::warn!(warning, "origins of namespaces overlap");
-        }
-        Ok(objects)
-    }
-
-    /// A sentence for the user, if another namespace shows some of the same files of the origin as `objects`.
-    /// [`create_objects`](Self::create_objects) logs it. `None` also if the cluster does not answer.
-    #[boxed]
-    pub async fn overlap_warning(&self, objects: &Objects) -> Option<String> {
-        let origin = objects.policy().origin.as_ref()?;
-        let session = &self.shared().session;
-        session.control.describe(session.deadline().ok()?).await.ok()?;
-        let namespaces: Vec<NamespaceInfo> = session.control.view().read().namespaces().cloned().collect();
-
-        for other in namespaces {
-            let policy = match self.policy_of(&other).await {
-                Err(ObjectError::Call(CallError::NamespaceDeleted { .. })) => continue,
-                policy => policy.ok()?,
-            };
-            if let Some(theirs) = policy.and_then(|policy| policy.origin)
-                && other.id != objects.info().id
-                && ObjectLocation::of_origin(origin).overlaps(&ObjectLocation::of_origin(&theirs))
-            {
-                return Some(format!(
-                    "the origin {origin} overlaps {theirs} of the namespace {:?}; an S3 tool that moves a file between \
-                     its two names destroys it",
-                    other.name
-                ));
-            }
-        }
-        None
+        calls::call(&self.shared().session, "create_objects", Box::pin(self.send_create_objects(spec))).await
     }
 
     #[boxed]

@@ -29,7 +29,7 @@ use crate::{
     },
     service::{
         AdminService, Allocator, ControlService, DurabilityService, NamespacesService, ObjectsService, RegistryService,
-        status::StatusReporter,
+        Revalidations, status::StatusReporter,
     },
     shard::{HostedShard, catalog},
     space::{eviction::Evictor, journals::Journals, purger, reclaimer},
@@ -219,6 +219,7 @@ impl MetaNode {
             journals,
             keeps,
             reservations: parking_lot::Mutex::default(),
+            revalidations: Revalidations::default(),
             #[expect(clippy::disallowed_methods, reason = "a reader must not be able to derive the secret")]
             mark_secret: rand::random(),
         };

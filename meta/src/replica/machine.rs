@@ -1,9 +1,8 @@
 //! Adapts the pure state machines to Raft. A snapshot is the canonical encoding of the state.
 
 use crate::replica::{
-    grants,
+    checked, grants,
     grants::{GrantError, GrantPlanRequest},
-    revocations,
 };
 use quarry_meta_state::{
     Directory, Entry, Shard, StateVersion,
@@ -12,7 +11,7 @@ use quarry_meta_state::{
 };
 use quarry_proto::refusal::Refusal;
 use quarry_raft::{LogIndex, Machine, SnapshotWriter};
-use quarry_wire::{certificate::Revocations, ids::FeedNumber, signed::Signed, units::LogTime};
+use quarry_wire::{ids::FeedNumber, units::LogTime};
 use serde::{Serialize, de::DeserializeOwned};
 use std::io;
 
@@ -55,8 +54,8 @@ pub(crate) trait Replicated: Clone + Send + Sync + 'static {
 impl Replicated for Directory {
     type Command = DirectoryCommand;
     type Outcome = DirectoryOutcome;
-    /// A revocation list, which must extend the one before it.
-    type PlanRequest = Signed<Revocations>;
+    /// A command that the leader checks against the state.
+    type PlanRequest = DirectoryCommand;
     type Error = Refusal;
 
     const ENTER_BASELINE: DirectoryCommand = DirectoryCommand::ENTER_BASELINE;
@@ -80,7 +79,7 @@ impl Replicated for Directory {
         DirectoryCommand::Tick
     }
     fn plan(&self, _: LogTime, plan_requests: &[Self::PlanRequest]) -> Vec<Result<DirectoryCommand, Refusal>> {
-        revocations::plan(self.revocations(), plan_requests)
+        checked::plan(self, plan_requests)
     }
     fn refusal(error: Refusal) -> Refusal {
         error

@@ -3,8 +3,6 @@
 //! The check runs before a list enters the log. The state machine accepts any greater number, because existing logs
 //! must replay unchanged.
 
-use quarry_meta_state::directory::DirectoryCommand;
-use quarry_proto::{refusal::Refusal, v1};
 use quarry_wire::{certificate::Revocations, ids::CertificateSerial, signed::Signed};
 use std::fmt;
 
@@ -47,19 +45,4 @@ pub(crate) fn check_successor(held: Option<&Signed<Revocations>>, offered: &Revo
         return Ok(());
     }
     Err(ListConflict { held: held.number, offered: offered.number, missing })
-}
-
-/// Plans the lists of one log entry, each as the successor of the last accepted one. The caller has verified their
-/// signatures.
-pub(crate) fn plan<'a>(
-    mut held: Option<&'a Signed<Revocations>>,
-    lists: &'a [Signed<Revocations>],
-) -> Vec<Result<DirectoryCommand, Refusal>> {
-    let plan_one = |list: &'a Signed<Revocations>| {
-        check_successor(held, &list.statement)
-            .map_err(|conflict| Refusal::Untrusted(v1::Untrusted { why: conflict.to_string() }))?;
-        held = Some(list);
-        Ok(DirectoryCommand::Revoke(list.clone()))
-    };
-    lists.iter().map(plan_one).collect()
 }

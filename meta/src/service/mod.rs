@@ -20,7 +20,7 @@ pub(crate) mod messages;
 mod names;
 mod namespaces;
 mod objects;
-pub(crate) mod previous_release;
+mod previous_release;
 mod registry;
 pub(crate) mod status;
 pub(crate) mod usage;
@@ -32,5 +32,5 @@ pub(crate) use durability::DurabilityService;
 #[cfg(feature = "sim")]
 pub(crate) use durability::reports::answer as answer_report;
 pub(crate) use namespaces::NamespacesService;
-pub(crate) use objects::ObjectsService;
+pub(crate) use objects::{ObjectsService, Revalidations};
 pub(crate) use registry::RegistryService;

@@ -7,8 +7,12 @@ use crate::{
     origin::{self, Store},
     upgrade,
 };
+use futures::future::join_all;
 use parking_lot::Mutex;
-use quarry_meta_state::directory::{DirectoryCommand, Policy};
+use quarry_meta_state::{
+    RequestId,
+    directory::{DirectoryCommand, Policy},
+};
 use quarry_proto::{
     convert,
     refusal::Refusal,
@@ -453,6 +457,65 @@ async fn a_namespace_from_before_the_upgrade_keeps_uploading_to_an_unconditional
     assert!(warning.await.starts_with("namespace saved uploads to s3://saved, which ignores If-None-Match"));
     fixture.put("second", 1, UploadMode::Auto).await;
     fixture.wait_uploaded("second").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn of_concurrent_namespaces_with_overlapping_origins_only_one_is_created() {
+    let cluster = Cluster::blank_of(1, 1, |_| {}).await;
+    cluster.bootstrap().await;
+    let mut requests = Vec::new();
+    for depth in 0..8 {
+        let mut request = create_request(&cluster, &format!("team-{depth}"), 0).await;
+        request.policy.as_mut().unwrap().origin += &"/a".repeat(depth);
+        request.overwrite = depth % 2 == 0;
+        requests.push(request);
+    }
+    let send = async |request: &v1::CreateObjectNamespaceRequest| {
+        cluster.call_leader(async |node: &Node| node.objects().create_object_namespace(request.clone()).await).await
+    };
+    let results = join_all(requests.iter().map(send)).await;
+    let winner = results.iter().position(Result::is_ok).unwrap();
+    let named = format!("of the namespace \"team-{winner}\"");
+    assert_eq!(results.iter().filter(|it| it.as_ref().is_err_and(|why| why.to_string().contains(&named))).count(), 7);
+
+    let repeated = send(&requests[winner]).await.unwrap();
+    assert_eq!(repeated.namespace, results[winner].as_ref().unwrap().namespace);
+    let again = create(&cluster, &format!("team-{winner}"), 0).await;
+    assert!(matches!(again, Err(Refusal::NamespaceExists(_))), "{again:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_existing_pair_of_overlapping_origins_is_reported_and_deletes_no_unknown_object_that_it_shares() {
+    let create = |(random, name, origin): (u64, &str, &str)| {
+        let policy = v1::ObjectPolicy { origin: origin.into(), upload_parts: 4, ..Default::default() };
+        DirectoryCommand::CreateObjectNamespace {
+            request: RequestId { random, ..upgrade::REQUEST },
+            name: name.to_owned(),
+            policy: Policy::new(Class::Durable, 1),
+            objects: policy.try_into().unwrap(),
+        }
+    };
+    let all = [(1, "inner", "s3://saved/a"), (2, "apart", "s3://saved-2"), (3, "outer", "s3://saved")];
+    let cluster = upgrade::start_from(1, all.map(create).into(), Vec::new()).await;
+    let changes = cluster.describe().await.changes.unwrap();
+    let status = async |node: &Node| node.objects().objects_status(v1::ObjectsStatusRequest {}).await;
+    let warnings = cluster.call_leader(status).await.unwrap().origin_warnings;
+    let pair = "outer (s3://saved) and inner (s3://saved/a) overlap";
+    assert!(matches!(&warnings[..], [only] if only.contains(pair)), "{warnings:?}");
+
+    for (name, key, is_shared) in
+        [("inner", "x", true), ("outer", "a/x", true), ("outer", "ab/x", false), ("apart", "a/x", false)]
+    {
+        let namespace = changes.namespaces.iter().find(|it| it.name == name).unwrap().id;
+        let keys = v1::ObjectKeys { shard: 1, namespace, keys: vec![key.into()], ..Default::default() };
+        let version = Version { clock: HybridClock::at(wall_ms()), ..Version::default() };
+        let found = Some(v1::OriginObject { version: Some(version.into()), ..Default::default() });
+        let request = Some(cluster.request(1).await);
+        let request = v1::DeleteObjectsRequest { keys: Some(keys), request, found, only: None };
+        let reply = cluster.call_leader(async |node: &Node| node.objects().delete_objects(request.clone()).await).await;
+        let refusal = reply.err().map(|refusal| refusal.to_string().contains("two namespaces share"));
+        assert_eq!(refusal, is_shared.then_some(true), "{name}/{key}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

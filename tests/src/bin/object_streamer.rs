@@ -5,7 +5,7 @@
 #![expect(clippy::print_stdout, reason = "the test reads this program's output")]
 
 use futures::TryStreamExt as _;
-use quarry_client::{Client, Cluster, ObjectKey, Objects, ObjectsSpec, Options, PAGE_PAYLOAD_BYTES};
+use quarry_client::{Client, Cluster, ObjectKey, Objects, Options, PAGE_PAYLOAD_BYTES, Unuploaded};
 use quarry_tests::{memory::peak_resident, seed::pattern};
 use std::{error::Error, time::Duration};
 
@@ -69,9 +69,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     objects.persist(&[ObjectKey::new(key)?], TIMEOUT).await.remove(0)?;
     report("uploaded").await?;
 
-    let origin = objects.policy().origin.clone().ok_or("the namespace has no origin")?;
-    let mirror = client.create_objects(ObjectsSpec::new(format!("{namespace}-mirror")).origin(origin)).await?;
-    pages.compare(&mirror, key).await?;
+    client.clear_namespace(namespace, Unuploaded::Refuse).await?;
+    pages.compare(&objects, key).await?;
     report("compared with the origin").await?;
     println!("{}", peak_resident(std::process::id()) - before);
     Ok(())

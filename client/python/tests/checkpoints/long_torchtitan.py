@@ -147,7 +147,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
                 patch.setenv(name, value)
             cluster = cleanup.enter_context(quarry_store.up())
         client = cleanup.enter_context(cluster.connect(timeout=60))
-        client.create_objects("runs", origin=store.url)
+        client.create_objects("runs", origin=f"{store.url}/runs")
         write_assets(folder := tmp_path_factory.mktemp("trainer"))
         yield Site(store, cluster, client, folder)
 

@@ -1,6 +1,7 @@
 """The rules for moving and deleting checkpoints, through the file system, `Run` and the commands alike."""
 
 import pickle
+import shutil
 import subprocess
 import uuid
 import warnings
@@ -15,7 +16,7 @@ from fsspec import AbstractFileSystem
 import quarry_store as qs
 from quarry_store import Client, LocalCluster, Objects, Run
 from quarry_store._cluster.local import find_command
-from quarry_store.dcp import load_latest
+from quarry_store.dcp import QuarryWriter, load_latest
 from support import eventually, payload, run_python
 
 pytestmark = [
@@ -61,15 +62,6 @@ def test_two_sources_for_one_target_are_refused_before_a_byte_moves(
 
     fs.mv(f"{mutable.name}/demo/step-*", archive, recursive=True)
     assert [mutable.get(key.replace("demo", "archive")) for key in keys] == [key.encode() for key in keys]
-
-
-def test_two_names_of_one_file_are_one_object(fs: AbstractFileSystem, client: Client, mutable: Objects) -> None:
-    inner = client.create_objects(uuid.uuid4().hex, origin=f"{mutable.origin}/sub", overwrite=True)
-    mutable.put("sub/a", b"only copy", wait_for_origin=True)
-    with pytest.raises(OSError, match="both a source and a target"):
-        fs.mv(f"{mutable.name}/sub/a", f"{inner.name}/a")
-    assert "both a source and a target" in quarry(f"mv quarry://{mutable.name}/sub/a quarry://{inner.name}/a", 2)
-    assert inner.get("a") == b"only copy"
 
 
 def test_lists_of_folders_are_transferred_or_reported(fs: AbstractFileSystem, once: Objects, tmp_path: Path) -> None:
@@ -236,7 +228,7 @@ def test_a_call_that_leaves_only_expiring_checkpoints_says_so(
         "rm": lambda: quarry(f"rm -r {url}/step-2"),
         "mv": lambda: quarry(f"mv -r {url}/step-2 {url}-archive"),
         "cp": lambda: quarry(f"cp {file} {url}/step-2/"),
-        "sync": lambda: quarry(f"sync --delete --exclude step-1 {tmp_path} {url}"),
+        "sync": lambda: quarry(f"sync --delete --yes --exclude step-1 {tmp_path} {url}"),
     }
     with warnings.catch_warnings(record=True, action="always") as caught:
         said = f"{calls[call]()} {[str(it.message) for it in caught]}"
@@ -274,6 +266,41 @@ def test_a_sync_deletes_the_origins_last_checkpoint_only_after_the_next_has_arri
     assert [it.parent.name for it in (cluster.origin_folder / objects.name).glob("*/.metadata")] == ["step-2"]
 
 
+def test_milestones_stay_after_any_tool_has_copied_the_run_through_a_disk(
+    fs: AbstractFileSystem, once: Objects, cluster: LocalCluster, tmp_path: Path
+) -> None:
+    run = Run(once, "run")
+    for step in (1, 2, 3, 4):
+        dcp.save({"step": step}, storage_writer=QuarryWriter(run, step, persist_every=2))
+    dcp.save({"step": 5}, storage_writer=QuarryWriter(run, 5))
+    dcp.save({"step": 6}, storage_writer=QuarryWriter(run, 6))
+    for step in (2, 3, 4, 5, 6):
+        run.persist(step, 120)
+    shutil.copytree(cluster.origin_folder / once.name / "run", tmp_path / "run")
+    fs.put(f"{tmp_path}/run/", f"{once.name}/copy/", recursive=True)
+    once.persist(list(once.list("copy/")), 120)
+    assert Run(once, "copy").keep_last(1) == [5]
+    assert Run(once, "copy").keep_last(1, keep_every=0) == [2, 3, 4]
+    assert {key.split("/")[1] for key in once.list("copy/")} == {"step-6"}
+
+
+@pytest.mark.parametrize("call", ["cp", "sync", "get"])
+def test_a_download_keeps_the_marks_that_only_user_metadata_has(
+    fs: AbstractFileSystem, client: Client, tmp_path: Path, call: str
+) -> None:
+    objects = client.create_objects(uuid.uuid4().hex, origin=None)
+    for step, metadata in enumerate([{"milestone": "true"}, {}, {}, {"best_step": "2"}]):
+        save(objects, f"run/step-{step}", metadata=metadata)
+    url = f"quarry://{objects.name}"
+    if call == "get":
+        fs.get(f"{url}/run/", f"{tmp_path}/", recursive=True)
+    else:
+        for _ in range(2):
+            quarry(f"{'cp -r -T' if call == 'cp' else 'sync --delete'} {url}/run {tmp_path}")
+    quarry(f"sync {tmp_path} {url}/copy")
+    assert [Run(objects, it).keep_last(1) for it in ("run", "copy")] == [[1], [1]]
+
+
 @pytest.mark.parametrize("name", ["commit_success.txt", "_CHECKPOINT_METADATA"])
 def test_a_run_of_orbax_is_not_new(once: Objects, name: str) -> None:
     once.put_many({"100/state/d/0": b"weights", f"200.orbax-checkpoint-tmp/{name}": b""})
@@ -301,11 +328,11 @@ def test_a_marker_is_not_copied_beside_another_part_with_the_same_crc(once: Obje
     assert once.stat("b/step-1/.metadata") is None
 
 
-def test_a_new_namespace_warns_if_its_origin_overlaps_another(
-    client: Client, once: Objects, caplog: pytest.LogCaptureFixture
-) -> None:
-    warning = f"overlaps {once.origin} of the namespace"
+def test_a_namespace_whose_origin_overlaps_another_is_refused(client: Client, once: Objects) -> None:
+    cause = f'overlaps {once.origin} of the namespace "{once.name}"'
     assert quarry(f"namespace create {once.name}-a --origin {once.origin}-a") == ""
-    assert warning in quarry(f"namespace create {once.name}-b --origin {once.origin}/b")
-    client.create_objects(f"{once.name}-c", origin=f"{once.origin}/c")
-    eventually(lambda: warning in caplog.text)
+    assert cause in quarry(f"namespace create {once.name}-b --origin {once.origin}/b", 1)
+    with pytest.raises(qs.InvalidArgumentError, match=cause):
+        client.create_objects(f"{once.name}-b", origin=once.origin)
+    client.delete_namespace(f"{once.name}-a")
+    client.create_objects(f"{once.name}-b", origin=f"{once.origin}-a")

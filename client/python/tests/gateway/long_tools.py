@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from s3_rig import ISOLATED, REGION, call, damage, expire, names, nested_bucket, new_bucket, read
+from s3_rig import ISOLATED, REGION, call, damage, expire, names, new_bucket, read
 
 from quarry_store import Client, LocalCluster, LocalGateway
 from support import MIB, code_blocks, payload
@@ -149,15 +149,6 @@ def test_rclone_notices_a_change_by_its_checksum(
     run(*rclone, command, "up", f"q:{bucket}")
     assert {key: read(s3, bucket, key) for key in files} == files
     assert client.objects(bucket).stat("same").version == same.version
-
-
-@pytest.mark.parametrize("size", [4, 9 * MIB])
-def test_aws_does_not_move_a_file_onto_itself(size: int, s3: Any, client: Client, bucket: str, run: Run) -> None:
-    inner, data = nested_bucket(client, bucket), payload("key", size)
-    client.objects(bucket).put("sub/key", data)
-    client.objects(bucket).persist("sub/key")
-    assert "one file" in run("aws", "s3", "mv", f"s3://{bucket}/sub/key", f"s3://{inner}/key", fails=True)
-    assert read(s3, inner, "key") == data
 
 
 def test_rclone_notices_a_change_after_a_clear(s3: Any, client: Client, bucket: str, run: Run, tmp_path: Path) -> None:

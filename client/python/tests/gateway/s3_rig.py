@@ -24,7 +24,7 @@ from botocore.config import Config
 from botocore.credentials import Credentials
 from botocore.exceptions import ClientError
 
-from quarry_store import Client, LocalCluster, LocalGateway
+from quarry_store import LocalCluster, LocalGateway
 from quarry_store._cluster.local import find_command
 from support import eventually
 
@@ -50,11 +50,6 @@ def new_bucket(s3: Any) -> str:
     name = uuid.uuid4().hex
     s3.create_bucket(Bucket=name)
     return name
-
-
-def nested_bucket(client: Client, outer: str) -> str:
-    """A new bucket whose origin is the folder `sub` in that of `outer`."""
-    return client.create_objects(f"{outer}-sub", origin=f"folder://{outer}/sub", overwrite=True).name
 
 
 def damage(file: Path) -> None:

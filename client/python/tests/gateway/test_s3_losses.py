@@ -7,31 +7,12 @@ import io
 from typing import Any
 
 import pytest
-from s3_rig import TIMEOUT, call, damage, expire, names, nested_bucket, read, refused, send
+from s3_rig import TIMEOUT, call, damage, expire, names, refused, send
 
 from quarry_store import Client, LocalCluster, LocalGateway
 from support import MIB, eventually, payload
 
 WAIT = {"x-quarry-wait-ms": str(1000 * TIMEOUT)}
-
-
-def test_a_copy_between_two_names_of_one_file_is_refused(
-    s3: Any, gateway: LocalGateway, client: Client, bucket: str
-) -> None:
-    outer, inner = {"Bucket": bucket, "Key": "sub/key"}, {"Bucket": nested_bucket(client, bucket), "Key": "key"}
-    assert call(gateway, "PUT", f"/{bucket}/sub/key", WAIT, b"data").status == 200
-    for source, goal in (outer, inner), (inner, outer):
-        for directive in "COPY", "REPLACE":
-            with refused("InvalidRequest"):
-                s3.copy_object(**goal, CopySource=source, MetadataDirective=directive)
-        upload = goal | {"UploadId": s3.create_multipart_upload(**goal)["UploadId"]}
-        with refused("InvalidRequest"):
-            s3.upload_part_copy(**upload, PartNumber=1, CopySource=source)
-        s3.upload_part_copy(**upload, PartNumber=1, CopySource=goal)
-        s3.abort_multipart_upload(**upload)
-    s3.copy_object(Bucket=inner["Bucket"], Key="sub/key", CopySource=outer)
-    s3.copy_object(**outer, CopySource=outer, MetadataDirective="REPLACE", Metadata={"a": "b"})
-    assert (read(s3, bucket, "sub/key"), s3.head_object(**outer)["Metadata"]) == (b"data", {"a": "b"})
 
 
 def test_the_ttl_of_a_bucket_does_not_end_a_copy_before_its_upload(s3: Any, client: Client, bucket: str) -> None:

@@ -49,7 +49,7 @@ class _Draws:
         self._random = random.Random(seed)
         self._spaces = {
             "a": self._space(self._any("x", "x", "x", None)),
-            "b": self._space(self._any("x", "x/run", "y", "y", None)),
+            "b": self._space(self._any("y", "y", "y", None)),
             "disk": Space(),
         }
         # Few names and few ways to save make the calls of one history meet.
@@ -89,19 +89,12 @@ class _Draws:
         return f"{self._any('a', 'a', 'b', 'b', 'disk')}/{self._any(*self._runs)}"
 
     def _step(self) -> str:
-        """A recent step, at times by its name in the other namespace."""
-        step = self._any(*self._steps[-6:])
-        return self._other_name(step) if self._chance(0.2) else step
+        """A recent step."""
+        return self._any(*self._steps[-6:])
 
     def _step_in_cluster(self) -> str:
         step = self._step()
         return f"a/{key_of(step)}" if place_of(step) == "disk" else step
-
-    def _other_name(self, path: str) -> str:
-        """The other name of the same file, if the origins overlap there."""
-        own, other = place_of(path), "b" if place_of(path) == "a" else "a"
-        home, root = f"{self._spaces[own].origin}/{key_of(path)}".rstrip("/"), self._spaces[other].origin
-        return other + home.removeprefix(root) if root and is_within(home, root) else path
 
     def _save(self) -> Action:
         run = "a/run"
@@ -135,8 +128,6 @@ class _Draws:
         kind = self._any(Copy, Copy, Move, Move, Move, Sync, Sync)
         pairs = [(dirname(step), run)] * 2 + [(step, f"{run}/{basename(step)}"), (step, self._step())]
         pairs.append((dirname(step), dirname(self._step())))
-        if self._other_name(step) != step:
-            pairs += [(it, self._other_name(it)) for it in (step, dirname(step))]
         if kind is not Sync:
             pairs += [(f"{dirname(step)}/step-*", run)] * 2
         if kind is not Sync and not has_magic(name):

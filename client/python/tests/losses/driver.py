@@ -69,7 +69,6 @@ class _Driver:
         if isinstance(action, Wait):
             self._wait()
         intent, began = action.intent(self._oracle.now, data), time.monotonic()
-        self._oracle.note_unseen(intent, action.intent(self._oracle.after_uploads(), data))
         outcome = self._call(action, intent)
         self.outcomes.append(outcome)
         files = self._world.read()

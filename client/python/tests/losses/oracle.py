@@ -26,7 +26,7 @@ from losses.world import TTL, File, World, is_within, place_of
 DUE = ("pending", "uploading")
 STEP = r"(?:step-|step_|checkpoint-)?(\d+)"
 MARKER = re.compile(r".*/(__\d+)?\.metadata")
-LEFTOVER = re.compile(r"\.distcp$|\.metadata$|/save-[0-9a-f]{16}/")
+LEFTOVER = re.compile(r"\.distcp$|\.metadata$|\.milestone$|/save-[0-9a-f]{16}/")
 _IN_STEP = re.compile(rf"(.*)/{STEP}/(.*)")
 _SCRATCH = re.compile(r"\.metadata\.(tmp|waiting)$|/\.deleting$|/\.removing-leftovers$|\.persisting/")
 _NOTHING = File(None, is_on_disk=False)
@@ -165,26 +165,10 @@ class Oracle:
             self._check_runs(intent)
         if is_silent:
             self._check_work(intent)
-            self._check_rotation(intent)
+        self._check_rotation(intent, is_silent)
         if intent.is_by_name:
             self._note_replaced_parts(intent)
         self._note_refilled_steps(intent, is_silent)
-
-    def after_uploads(self) -> Reading:
-        """The files, and the second names that they get once a shared origin has them."""
-        names = {name: file for path, file in self.now.files.items() for name in self._world.names(path)}
-        return Reading({it: file for it, file in names.items() if file.state != "never"} | self.now.files, self._saves)
-
-    def note_unseen(self, intent: Intent, after_uploads: Intent) -> None:
-        """A call may or may not find a file that the other namespace is uploading."""
-        self._uncertain |= self._touched(intent) ^ self._touched(after_uploads)
-        for source in after_uploads.copies.keys() - intent.copies.keys():
-            self._uncertain.update(map(self._world.home, after_uploads.copies[source]))
-        # A folder takes one save at a time, and the other namespace's save is still arriving in it.
-        for folder in intent.saves:
-            arriving = self.after_uploads().within(folder)
-            if arriving != self.now.within(folder):
-                self._uncertain.update(map(self._world.home, arriving))
 
     def note_timeout(self, intent: Intent) -> None:
         """A request that has timed out may still take effect."""
@@ -192,7 +176,7 @@ class Oracle:
 
     def must_resume(self, run: str) -> bool:
         """Whether the run holds nothing but checkpoints in the plain layout. Any other may cause an error."""
-        markers = {it for it in self.after_uploads().within(run) if MARKER.fullmatch(it)}
+        markers = {it for it in self.now.within(run) if MARKER.fullmatch(it)}
         return markers == {it.marker for it in self.lasting(self.now) if it.run == run and it.is_plain}
 
     def check_resume(self, run: str, step: int | None, weights: bytes | None, is_silent: bool) -> None:
@@ -210,7 +194,7 @@ class Oracle:
     def _is_finished(self, checkpoint: Checkpoint) -> bool:
         """A save with one marker per rank or subfolder is unfinished while a shard of its step has none."""
         (folder,) = (it for it in self.now.steps(checkpoint.run) if is_within(checkpoint.marker, it))
-        shards = {it for it in self.after_uploads().within(folder) if it.endswith(".distcp")}
+        shards = {it for it in self.now.within(folder) if it.endswith(".distcp")}
         return checkpoint.is_plain or shards <= {path for it in self.lasting(self.now) for path in it.files}
 
     def _learn(self, intent: Intent, files: dict[str, File]) -> None:
@@ -248,15 +232,11 @@ class Oracle:
                 self._uncertain.update([target, targets[target]])
 
     def _note_races(self) -> None:
-        """Namespaces that share an origin do not coordinate, and a folder cannot hold both `m` and `m/x`."""
-        names = defaultdict(list)
-        for path in self.now.files.keys() | self._before.files.keys():
-            if self._world.space(path).origin:
-                names[self._world.home(path)].append(path)
-        for home, paths in names.items():
-            files = [self.now[it] for it in paths]
-            has_two_writers = sum(it.state is not None for it in files) > 1
-            if has_two_writers or len({it.data for it in files}) > 1 or any(it.state == "conflict" for it in files):
+        """A key in conflict has two objects, and a folder cannot hold both `m` and `m/x`."""
+        paths = self.now.files.keys() | self._before.files.keys()
+        names = {self._world.home(it): it for it in paths if self._world.space(it).origin}
+        for home, path in names.items():
+            if self.now[path].state == "conflict":
                 self._uncertain.add(home)
             if below := [it for it in names if it.startswith(f"{home}/")]:
                 self._uncertain.update([home, *below])
@@ -315,7 +295,9 @@ class Oracle:
             home = self._world.home(path)
             if file.data is None:
                 continue
-            is_saved = any(is_within(home, it) for it in self._save_folders)
+            # A persist or a download adds the empty mark of a milestone.
+            is_mark = path.endswith("/.milestone") and not file.data
+            is_saved = is_mark or any(is_within(home, it) for it in self._save_folders)
             if file.data not in self._sent[home] and not is_saved and self.is_certain(path):
                 raise Finding(f"bytes: {path} has bytes that no call has sent there")
             self._sent[home].add(file.data)
@@ -382,7 +364,7 @@ class Oracle:
         is_in_origin = all(home.is_file() and home.read_bytes() == data for home, data in homes.items())
         return is_in_origin and all(self.now[it].state == "never" or self.now[it].is_stored for it in old.files)
 
-    def _check_rotation(self, intent: Intent) -> None:
+    def _check_rotation(self, intent: Intent, is_silent: bool) -> None:
         """Rule 6. Steps with a marker, and what is left of them, have rule 3 instead."""
         if intent.awaits is None or place_of(intent.awaits) == "disk":
             return
@@ -393,6 +375,10 @@ class Oracle:
         # A marker may start the uploads of its manual parts at any time.
         due = [it for it in self.now.within(intent.awaits) if self._before[it].state != "manual"]
         due = [it for it in due if self.now[it].state in DUE]
+        if not is_silent:
+            # A call that has failed or warned may have left work undone, but it has not taken the origin's files.
+            gone = [it for it in gone if self._before[it].is_stored and self.now[it].data is None]
+            due = [it for it in due if it not in intent.deletes | intent.targets]
         if gone and due and self.is_certain(*gone, *due):
             raise Finding(f"rule 6: {min(gone)} is deleted before the upload of {min(due)}")
 

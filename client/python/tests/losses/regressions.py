@@ -3,7 +3,7 @@
 The seeds in the comments find these losses at commit c4948504, which handles objects as release 0.2.0 does.
 """
 
-from losses.actions import Clear, Copy, Delete, DeleteStep, Move, Rewind, Save, Sync, Wait, Write
+from losses.actions import Clear, Copy, Delete, DeleteStep, Move, Save, Sync, Wait, Write
 from losses.draws import History
 from losses.world import Space
 
@@ -15,10 +15,6 @@ REGRESSIONS = {
     # Seed 2496.
     "a_move_puts_no_two_sources_on_one_target": History(
         _PLAIN, _PLAIN, [*_TWO_STEPS, Move("fsspec-list", "a/run/step-*", "a/run2")]
-    ),
-    # Seed 348.
-    "a_move_between_two_names_of_one_file_keeps_it": History(
-        Space("x"), Space("x"), [Save("url", "b/run/step-1"), Wait(), Clear("b"), Move("gateway", "a/run", "b/run")]
     ),
     # Seed 45.
     "a_step_outlives_its_ttl_until_it_has_arrived": History(
@@ -74,8 +70,8 @@ REGRESSIONS = {
     # The oracle once took the hidden step for a lost one.
     "a_save_during_an_outage_leaves_the_origins_step_of_that_name": History(
         Space("x"),
-        Space("x"),
-        [Save("writer", "a/run/step-1"), Wait(), Save("callback", "b/run/step-1", outage=True)],
+        _PLAIN,
+        [Save("writer", "a/run/step-1"), Wait(), Clear("a"), Save("callback", "a/run/step-1", outage=True)],
     ),
     "a_copy_that_is_never_uploaded_leaves_the_origins_step_of_that_name": History(
         Space("x"),
@@ -111,18 +107,7 @@ REGRESSIONS = {
             Move("fsspec", "a/data", "a/archive"),
         ],
     ),
-    # The next three are from commit 16153e1f. Seed 3416753068: the oracle once blamed the rewind for the clash.
-    "the_upload_of_a_step_clashes_during_a_rewind_to_it": History(
-        Space("x", ttl=True, slow=True),
-        Space("x/run", overwrite=True, slow=True),
-        [
-            Save("url", "a/run/step-0", large=True),
-            Save("url", "a/run/step-1", large=True),
-            Save("url", "a/run/step-2", large=True),
-            Write("gateway", "b/step-0"),
-            Rewind("python", "a/run", 0),
-        ],
-    ),
+    # The next two are from commit 16153e1f.
     # Seed 3416754356. The oracle once expected the sync to know which save a local shard is from.
     "a_sync_takes_a_local_step_whose_shard_was_replaced_for_a_checkpoint": History(
         _PLAIN,

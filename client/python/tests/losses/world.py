@@ -30,7 +30,7 @@ _TIMEOUT_IN_OUTAGE = 1
 
 @dataclass(frozen=True)
 class Space:
-    """The settings of a namespace. The origins `x` and `x/run` overlap."""
+    """The settings of a namespace."""
 
     origin: str | None = None
     overwrite: bool = False
@@ -126,15 +126,10 @@ class World:
         return {"Bucket": self.objects(path).name, "Key": key_of(path)}
 
     def home(self, path: str) -> str:
-        """The file in which a path ends up. Two names for one file of an origin have the same home."""
+        """The file in which a path ends up."""
         if origin := self.space(path).origin:
             return f"{self.site.origins}/{self._id}-{origin}/{key_of(path)}".rstrip("/")
         return f"{self.scratch}/{path}"
-
-    def names(self, path: str) -> list[str]:
-        """The paths in the namespaces that have the same home."""
-        home, roots = self.home(path), {place: self.home(place) for place in self.spaces}
-        return [place + home.removeprefix(root) for place, root in roots.items() if home.startswith(f"{root}/")]
 
     # Front ends
 

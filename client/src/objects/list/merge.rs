@@ -6,8 +6,8 @@ use crate::{
     error::{CallError, untrusted},
     objects::types::{ObjectPage, Record},
 };
-use quarry_wire::object::ObjectKey;
-use std::collections::{BTreeMap, btree_map::Entry};
+use quarry_wire::object::{ObjectKey, UploadState};
+use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 
 /// The first records of one source.
 #[derive(Debug)]
@@ -37,6 +37,22 @@ impl Listing {
         }
         Ok(Self { records, more })
     }
+}
+
+/// The uploaded objects that the `origin` lists with another ETag. Another program has replaced them, or the origin's
+/// listing is older than their upload.
+pub(crate) fn differing(shards: &[Listing], origin: &Listing) -> BTreeSet<ObjectKey> {
+    let mut keys = BTreeSet::new();
+    for record in shards.iter().flat_map(|listing| &listing.records) {
+        if let Record::Object(own) = record
+            && own.state == Some(UploadState::Uploaded)
+            && let Ok(index) = origin.records.binary_search_by(|it| it.key().cmp(&own.key))
+            && matches!(&origin.records[index], Record::Object(found) if found.etag != own.etag)
+        {
+            keys.insert(own.key.clone());
+        }
+    }
+    keys
 }
 
 /// The first `limit` objects, without gaps. For a key in several listings the first listing counts, so a tombstone

@@ -3,7 +3,7 @@
 //! A name of the origin that Quarry cannot read is *left out*, and reported beside the entries. The origin continues a
 //! listing by a token, `resume`, which `bookmarks` keeps for the next page.
 
-use super::merge::{Listing, merge};
+use super::merge::{Listing, differing, merge};
 use crate::{
     boxed,
     error::{CallError, untrusted},
@@ -73,8 +73,18 @@ impl Query<'_> {
         let shards = try_join_all((1..=shards).map(|shard| self.of_shard(ShardId(shard))));
         let mut left_out = Vec::new();
         let (mut listings, origin) = try_join(shards, self.of_origin(&mut left_out)).await?;
+        let differing = origin.as_ref().map(|origin| differing(&listings, origin)).unwrap_or_default();
         listings.extend(origin);
-        let page = merge(listings, self.entries as usize);
+        let mut page = merge(listings, self.entries as usize);
+        // A stat tells which of the two objects a read returns.
+        let doubted: Vec<_> = page.entries.iter_mut().filter(|entry| differing.contains(&entry.key)).collect();
+        let keys: Vec<ObjectKey> = doubted.iter().map(|entry| entry.key.clone()).collect();
+        let stats = Box::pin(self.objects.stat_many(keys)).await;
+        for (entry, stat) in doubted.into_iter().zip(stats) {
+            if let Some(stat) = stat? {
+                *entry = stat;
+            }
+        }
         // The next page reports the later names.
         left_out.retain(|it| page.after.as_ref().is_none_or(|end| it.name.as_str() <= end.as_str()));
         Ok(ObjectPage { left_out, ..page })

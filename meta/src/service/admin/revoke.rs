@@ -25,11 +25,8 @@ pub(crate) async fn apply(
         .keyring()?
         .verify(list.clone())
         .map_err(|error| Refusal::Untrusted(v1::Untrusted { why: format!("revocation list {number}: {error}") }))?;
-    // The list is planned against the applied state, but an earlier list whose proposal timed out may still be in the
-    // log. The tick waits for those before it, and this call expires before a proposal after the tick can time out.
     let deadline = deadline.min(Instant::now() + config.call_deadline);
-    groups.directory.propose(DirectoryCommand::Tick, deadline).await?;
-    let feed = match groups.directory.plan(list, deadline).await?.outcome {
+    let feed = match groups.directory.propose_checked(DirectoryCommand::Revoke(list), deadline).await?.outcome {
         DirectoryOutcome::Node(Ok(feed)) => feed,
         DirectoryOutcome::Node(Err(refusal)) => return Err(node_refused(refusal)),
         other => return Err(unexpected_outcome(&other)),

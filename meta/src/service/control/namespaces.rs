@@ -59,7 +59,7 @@ pub(crate) async fn create_objects(
     } else {
         DirectoryCommand::CreateObjectNamespace { request: request_id, name: name.clone(), policy, objects }
     };
-    reply(groups, name, groups.directory.propose(command, deadline).await?)
+    reply(groups, name, groups.directory.propose_checked(command, deadline).await?)
 }
 
 fn policy(groups: &Groups, request: &v1::CreateNamespaceRequest) -> Result<Policy, Refusal> {

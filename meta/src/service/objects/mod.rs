@@ -11,6 +11,7 @@
 //! | `room` | sharing the journals among puts |
 //! | `records` | the calls about published objects |
 //! | `markers` | the objects that markers name |
+//! | `revalidation` | uploaded objects that another program may have replaced |
 //! | `vanished` | uploaded objects that the origin may have lost |
 //! | `keys`, `mark`, `refusal` | checks and conversions that the handlers share |
 
@@ -25,10 +26,12 @@ mod open;
 mod overwrite;
 mod records;
 mod refusal;
+mod revalidation;
 mod room;
 mod server;
 mod sessions;
 mod vanished;
 
 use refusal::refused;
+pub(crate) use revalidation::Revalidations;
 pub(crate) use server::ObjectsService;

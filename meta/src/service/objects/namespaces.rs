@@ -57,7 +57,8 @@ impl ObjectsService {
                 .map_err(|error| Refusal::malformed("origin", "conditional writes, or upload mode never", error.why))?;
         }
 
-        let reply = namespaces::create_objects(&self.groups, request, deadline).await?;
+        let latest = Instant::now() + self.config.call_deadline;
+        let reply = namespaces::create_objects(&self.groups, request, deadline.min(latest)).await?;
 
         // The namespace exists now, so a failure here must not fail the call.
         if let Some(namespace) = &reply.namespace

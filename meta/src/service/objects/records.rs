@@ -4,6 +4,7 @@
 use super::{ObjectsService, keys::is_listed, mark::miss_mark, overwrite, refused};
 use crate::{
     calls::refusals::{self, unexpected_outcome},
+    replica::overlaps,
     service::{
         messages, previous_release,
         validate::{list_bounds, request_id},
@@ -31,6 +32,7 @@ use quarry_wire::{
     units::{LogTime, millis},
     version::Version,
 };
+use std::time::Duration;
 use tokio::time::Instant;
 
 /// A listing ends once it has this many bytes. Its last entry has a few KiB at most.
@@ -46,6 +48,7 @@ struct Keys<'a> {
     namespace: NamespaceId,
     keys: Vec<ObjectKey>,
     seen: Option<v1::Ordinal>,
+    revalidate_after: Duration,
 }
 
 impl Keys<'_> {
@@ -68,6 +71,8 @@ impl ObjectsService {
         let keys = self.keys(request, deadline).await?;
         if is_awaited {
             keys.record_awaited();
+        } else {
+            self.revalidate(keys.shard, keys.namespace, &keys.keys, keys.revalidate_after, deadline).await;
         }
         self.stat_keys(&keys, deadline).await
     }
@@ -125,6 +130,9 @@ impl ObjectsService {
         keys.keys.extend(request.only.as_ref().map(|only| only.key.clone()));
         let Keys { shard, namespace, keys, .. } = self.keys(keys, deadline).await?;
         let found = request.found.map(|found| admit_found(found, &caller)).transpose()?;
+        if let (Some(_), [key]) = (found, &keys[..]) {
+            self.groups.directory.read(|directory| overlaps::check_delete(directory, namespace, key))?;
+        }
 
         let id = |key: &ObjectKey, version| ObjectId { namespace, key: key.clone(), version };
         // `found` is the version of an object that only the origin has. `only` limits the delete to one version.
@@ -193,13 +201,13 @@ impl ObjectsService {
             return Err(refusals::too_large("keys", OBJECTS_PER_CALL_MAX, request.keys.len()));
         }
         let namespace = NamespaceId(request.namespace);
-        let (shard, _) = self.enter(request.shard, namespace, request.seen, deadline).await?;
+        let (shard, policy) = self.enter(request.shard, namespace, request.seen, deadline).await?;
         let keys = request.keys.iter().map(|key| self.key(shard.id, namespace, key)).collect::<Result<_, _>>()?;
-        Ok(Keys { shard, namespace, keys, seen: request.seen })
+        Ok(Keys { shard, namespace, keys, seen: request.seen, revalidate_after: policy.revalidate_after })
     }
 
     async fn stat_keys(&self, keys: &Keys<'_>, deadline: Instant) -> Result<v1::StatObjectsReply, Refusal> {
-        let Keys { shard, namespace, ref keys, seen } = *keys;
+        let Keys { shard, namespace, ref keys, seen, .. } = *keys;
         let read = |state: &Shard, now| {
             let describe = |record: &ObjectRecord| v1::ObjectInfo {
                 refusal: shard.objects.refused_deletes.get(&record.id),

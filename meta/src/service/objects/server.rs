@@ -3,12 +3,13 @@
 //! Each call passes the [`Gate`], and then runs its handler: the method of [`ObjectsService`] that has the call's name.
 //! This file lists the calls by the file of their handler, and has the checks with which most handlers begin.
 
-use super::records;
+use super::{Revalidations, records};
 use crate::{
     calls::{gate::Gate, refusals},
     config::{MetaConfig, ObjectsConfig},
     groups::Groups,
     objects::{Keeps, Origins, stalled_keys},
+    replica::overlaps,
     service::{control::grant::Allocator, validate::check_namespace},
     shard::{HostedShard, catalog},
     space::{
@@ -38,6 +39,7 @@ pub(crate) struct ObjectsService {
     pub(crate) journals: Arc<Journals>,
     pub(crate) keeps: Keeps,
     pub(crate) reservations: Mutex<Reservations>,
+    pub(crate) revalidations: Revalidations,
     /// Keys the tags of miss marks. It never leaves this process.
     pub(crate) mark_secret: [u8; 16],
 }
@@ -149,8 +151,9 @@ impl Objects for ObjectsService {
     ) -> Result<Response<v1::ObjectsStatusReply>, Status> {
         let shards = async { Ok(self.groups.shards.iter().filter_map(records::status).collect()) };
         let origin_problems = self.origins.folder_problems();
+        let pairs = self.groups.directory.read(overlaps::warnings);
         let origin_warnings =
-            [stalled_keys(&self.groups), self.origins.store_warnings(), stalled_deletes(&self.groups)].concat();
+            [pairs, stalled_keys(&self.groups), self.origins.store_warnings(), stalled_deletes(&self.groups)].concat();
         let reply = |shards| v1::ObjectsStatusReply { shards, origin_problems, origin_warnings };
         Ok(self.gate.call(shards).await?.map(reply))
     }

@@ -6,7 +6,7 @@
 use super::{DeadlineScope, close, connect};
 use crate::{
     cli::{ClassArg, Connect, NamespaceCommand, PolicyArgs, PurgeArgs, SetArgs},
-    commands::objects::{parse_origin, warn},
+    commands::objects::parse_origin,
 };
 use quarry_admin::{PROBE_TIMEOUT, status_all, usage};
 use quarry_client::{
@@ -53,9 +53,6 @@ pub(crate) async fn namespace(command: NamespaceCommand, format: Format) -> Resu
             let created = match objects {
                 Some(spec) => {
                     let objects = client.create_objects(spec).await?;
-                    if let Some(warning) = client.overlap_warning(&objects).await {
-                        warn(&warning, format);
-                    }
                     Described {
                         info: objects.info().clone(),
                         policy: Some(objects.policy().clone()),

@@ -1,0 +1,211 @@
+//! Notices that another program has replaced an uploaded object whose pages the journals still have.
+//!
+//! A stat starts a *check*, which is one HEAD, at most once per `revalidate_after` and object. If the origin has another
+//! object, the leader evicts the pages, and clients then read the origin. After any other result the pages go on
+//! serving, so an object that was removed from the origin keeps its last copy.
+//!
+//! The stat waits briefly for its check, so that even the first read after a change sees it. While an origin is *slow*,
+//! no stat waits, and the result serves the later ones.
+
+use super::ObjectsService;
+use crate::{
+    objects::{Access, Origins},
+    replica::hosted::Hosted,
+    shard::HostedShard,
+};
+use futures::future::join_all;
+use parking_lot::Mutex;
+use quarry_meta_state::{
+    Shard,
+    shard::objects::{ObjectCommand, ObjectRecord},
+};
+use quarry_proto::v1;
+use quarry_wire::{
+    ids::NamespaceId,
+    object::{ObjectKey, UploadState},
+    version::Version,
+};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    mem,
+    sync::Arc,
+    time::Duration,
+};
+use tokio::{
+    sync::watch,
+    task::JoinSet,
+    time::{Instant, timeout_at},
+};
+
+/// An origin is slow after a check that took longer, or failed.
+const WAIT_MAX: Duration = Duration::from_millis(200);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
+/// The most running checks of one namespace. A slow origin gets few, because the HEADs of puts queue behind them.
+const RUNNING_MAX: usize = 512;
+const RUNNING_SLOW_MAX: usize = 16;
+/// The schedule keeps at least this many ended checks, and at most twice as many. A forgotten one is repeated early.
+const REMEMBERED: usize = 1 << 17;
+
+/// The checks of all shards that this node leads.
+#[derive(Default)]
+pub(crate) struct Revalidations {
+    schedule: Arc<Mutex<Schedule>>,
+    tasks: Mutex<JoinSet<()>>,
+}
+
+impl ObjectsService {
+    /// Checks those of `keys` that the origin has not confirmed within `period`.
+    pub(super) async fn revalidate(
+        &self,
+        shard: &HostedShard,
+        namespace: NamespaceId,
+        keys: &[ObjectKey],
+        period: Duration,
+        deadline: Instant,
+    ) {
+        let Ok(log_now) = shard.hosted.log_now() else { return };
+        let records: Vec<_> = shard.hosted.read(|state| {
+            let records = keys.iter().filter_map(|key| state.object(namespace, key));
+            let is_cached = |it: &ObjectRecord| it.state() == Some(UploadState::Uploaded) && it.has_pages();
+            // The upload counts as the first check.
+            records.filter(|it| is_cached(it) && log_now.since(it.since) >= period).cloned().collect()
+        });
+
+        let Revalidations { schedule, tasks } = &self.revalidations;
+        let now = Instant::now();
+        let mut awaited = Vec::new();
+        for record in records {
+            let version = record.id.version;
+            let begun = schedule.lock().begin(namespace, version, period, now);
+            awaited.extend(schedule.lock().awaited(namespace, version, now));
+            let Some(done) = begun else { continue };
+            let (origins, replica, schedule) =
+                (Arc::clone(&self.origins), Arc::clone(&shard.hosted), Arc::clone(schedule));
+            let mut tasks = tasks.lock();
+            while tasks.try_join_next().is_some() {}
+            tasks.spawn(async move {
+                let took = check(&origins, &replica, &record).await;
+                schedule.lock().end(namespace, version, took);
+                drop(done);
+            });
+        }
+
+        let halfway = now + deadline.saturating_duration_since(now) / 2;
+        let wait = |mut check: Check| async move {
+            if timeout_at(halfway.min(check.began + WAIT_MAX), check.done.changed()).await.is_err() {
+                schedule.lock().slow.insert(namespace);
+            }
+        };
+        join_all(awaited.into_iter().map(wait)).await;
+    }
+}
+
+/// Evicts the pages of `record` if the origin has another object. Returns the duration of the HEAD, unless it failed.
+async fn check(origins: &Origins, replica: &Hosted<Shard>, record: &ObjectRecord) -> Option<Duration> {
+    let id = &record.id;
+    let began = Instant::now();
+    let (_, reply) = Box::pin(origins.head(id, Access::Read, began + CHECK_TIMEOUT)).await.ok()?;
+    let took = began.elapsed();
+    if reply.object.is_some_and(|found| is_replaced(record, found)) {
+        let evict = ObjectCommand::Evict(vec![id.clone()]);
+        // After a failure, the next check tries again.
+        if replica.propose(evict.into(), Instant::now() + CHECK_TIMEOUT).await.is_ok() {
+            tracing::info!(namespace = %id.namespace, version = %id.version, "object was replaced in the origin");
+        }
+    }
+    Some(took)
+}
+
+/// Whether `found` is not what the upload of `record` created. A change of the ETag alone keeps the object.
+fn is_replaced(record: &ObjectRecord, found: v1::OriginObject) -> bool {
+    let version = found.version.and_then(|version| Version::try_from(version).ok());
+    record.manifest.as_ref().is_some_and(|own| {
+        found.etag != own.etag
+            && (version, found.checksum, found.length) != (Some(record.id.version), own.checksum, own.length)
+    })
+}
+
+/// Decides which checks begin, and which ones a stat waits for. No I/O.
+#[derive(Default)]
+struct Schedule {
+    running: BTreeMap<NamespaceId, BTreeMap<Version, Check>>,
+    /// When the ended checks began. A full `recent` replaces `older`.
+    recent: BTreeMap<(NamespaceId, Version), Instant>,
+    older: BTreeMap<(NamespaceId, Version), Instant>,
+    slow: BTreeSet<NamespaceId>,
+}
+
+#[derive(Clone)]
+struct Check {
+    began: Instant,
+    /// Closes when the check ends.
+    done: watch::Receiver<()>,
+}
+
+impl Schedule {
+    /// Begins a check if one is due and there is room. The caller drops the result after [`Self::end`].
+    fn begin(
+        &mut self,
+        namespace: NamespaceId,
+        version: Version,
+        period: Duration,
+        now: Instant,
+    ) -> Option<watch::Sender<()>> {
+        let last = self.recent.get(&(namespace, version)).or_else(|| self.older.get(&(namespace, version)));
+        if last.is_some_and(|began| now.saturating_duration_since(*began) < period) {
+            return None;
+        }
+        let limit = if self.slow.contains(&namespace) { RUNNING_SLOW_MAX } else { RUNNING_MAX };
+        let running = self.running.entry(namespace).or_default();
+        if running.len() >= limit || running.contains_key(&version) {
+            return None;
+        }
+        let (sender, done) = watch::channel(());
+        running.insert(version, Check { began: now, done });
+        Some(sender)
+    }
+
+    /// The running check that a stat waits for.
+    fn awaited(&self, namespace: NamespaceId, version: Version, now: Instant) -> Option<Check> {
+        let check = self.running.get(&namespace)?.get(&version)?;
+        if self.slow.contains(&namespace) || now >= check.began + WAIT_MAX { None } else { Some(check.clone()) }
+    }
+
+    /// Ends a check whose HEAD `took` this long, or failed.
+    fn end(&mut self, namespace: NamespaceId, version: Version, took: Option<Duration>) {
+        let check = self.running.get_mut(&namespace).and_then(|running| running.remove(&version));
+        self.running.retain(|_, running| !running.is_empty());
+        if self.recent.len() >= REMEMBERED {
+            self.older = mem::take(&mut self.recent);
+        }
+        self.recent.insert((namespace, version), check.expect("each check ends once").began);
+        if took.is_some_and(|took| took <= WAIT_MAX) {
+            self.slow.remove(&namespace);
+        } else {
+            self.slow.insert(namespace);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NAMESPACE: NamespaceId = NamespaceId(1);
+    const PERIOD: Duration = Duration::from_secs(5);
+
+    #[test]
+    fn an_object_is_checked_once_per_period_and_no_stat_waits_for_a_slow_origin() {
+        let (mut schedule, version, mut now) = (Schedule::default(), Version::default(), Instant::now());
+        // Each check is awaited if the one before it was quick.
+        for (is_awaited, took) in [(true, Some(2 * WAIT_MAX)), (false, None), (false, Some(WAIT_MAX)), (true, None)] {
+            assert!(schedule.begin(NAMESPACE, version, PERIOD, now).is_some());
+            assert!(schedule.begin(NAMESPACE, version, Duration::ZERO, now).is_none(), "one check is running");
+            assert_eq!(schedule.awaited(NAMESPACE, version, now).is_some(), is_awaited);
+            assert!(schedule.awaited(NAMESPACE, version, now + WAIT_MAX).is_none());
+            schedule.end(NAMESPACE, version, took);
+            assert!(schedule.begin(NAMESPACE, version, PERIOD, now + PERIOD / 2).is_none());
+            now += PERIOD;
+        }
+    }
+}
