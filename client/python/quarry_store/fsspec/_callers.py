@@ -38,6 +38,11 @@ def is_torchtitan(caller: Caller) -> bool:
     return caller == "torchtitan"
 
 
+def overwrites_by_rm() -> bool:
+    """Whether the caller writes into what it has removed, and would take files that stay for its own."""
+    return _is_on_stack("zarr.") or _is_on_stack("pyarrow.")
+
+
 @contextmanager
 def reported_to_trainer(caller: Caller, path: object) -> Iterator[None]:
     """Logs an error that ends a background save of torch."""

@@ -41,11 +41,11 @@ def await_successors(removed: Iterable[Entry], timeout: float) -> Steps[None]:
             raise OSError(errno.EBUSY, reason, root.at_key(folder).path)
 
 
-def await_uploads_beside(named: list[Entry], removed: list[Entry], timeout: float) -> Steps[bool]:
+def await_uploads_beside(named: list[Entry], removed: list[Entry], timeout: float, overwrites: bool) -> Steps[bool]:
     """Before a recursive `rm`, waits for the uploads that may replace its targets in the origin.
 
-    Returns whether the targets may go. If not, it warns, because an exception would end the training. `named` has the
-    arguments that are no patterns.
+    Returns whether the targets may go. If not, it warns, because an exception would end the training, or raises for
+    a caller that `overwrites`. `named` has the arguments that are no patterns.
     """
     for root, keys in _by_namespace(removed):
         targets = keys + [entry.key for entry in named if entry.objects.name == root.objects.name]
@@ -53,6 +53,8 @@ def await_uploads_beside(named: list[Entry], removed: list[Entry], timeout: floa
         may_delete, message = yield from step(call)
         if not may_delete:
             path = root.at_key(min(keys)).path
+            if overwrites:
+                raise OSError(errno.EBUSY, f"nothing is deleted: {message}", path)
             warn(f"nothing is deleted, and {path} stays until you repeat the rm: {message}")
             return False
         if message:

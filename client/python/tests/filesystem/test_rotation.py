@@ -12,7 +12,9 @@ from pathlib import Path
 
 import fsspec
 import pytest
+import zarr
 from fsspec import AbstractFileSystem
+from pyarrow.fs import FSSpecHandler, PyFileSystem
 from test_rules import quarry, save, write
 
 from quarry_store import Client, LocalCluster, Objects
@@ -132,6 +134,21 @@ def test_a_failed_upload_keeps_the_origins_checkpoint_from_every_delete(
     put_failing(slow, "run/1.ckpt")
     quarry(f"rm -r {url}/1.ckpt", 6)
     assert (cluster.origin_folder / slow.name / "run/1.ckpt").read_bytes() == b"old"
+
+
+@pytest.mark.parametrize("library", ["zarr", "pyarrow"])
+def test_an_overwrite_fails_if_its_old_files_must_stay(fs: AbstractFileSystem, slow: Objects, library: str) -> None:
+    slow.put("run/data/old/0", b"old", wait_for_origin=True)
+    put_failing(slow, "run/data/2.ckpt")
+    path = f"{slow.name}/run/data/old"
+    overwrites = {
+        "zarr": lambda: zarr.create_array(
+            f"quarry://{path}", shape=1, dtype="i1", overwrite=True, storage_options=fs.storage_options
+        ),
+        "pyarrow": lambda: PyFileSystem(FSSpecHandler(fs)).delete_dir(path),
+    }
+    with pytest.raises(OSError, match="nothing is deleted"):
+        overwrites[library]()
 
 
 def test_the_command_keeps_a_step_whose_successor_has_failed(once: Objects) -> None:

@@ -16,6 +16,7 @@ from fsspec.asyn import sync
 from ..._core.calls import complete_async
 from ..._object_stat import ObjectStat
 from .. import _checkpoints, _outage, _rules
+from .._callers import overwrites_by_rm
 from .._entry import Entry
 from .._names import covered_prefix, is_shard
 from .._plan import folders_above
@@ -23,7 +24,13 @@ from .base import Base
 
 
 class Deletes(Base):
-    async def _rm(self, path: Any, recursive: bool = False, maxdepth: int | None = None, **_: Any) -> None:
+    def rm(self, path: Any, recursive: bool = False, maxdepth: int | None = None, **_: Any) -> None:
+        # The coroutine runs on another thread, whose stack lacks the caller.
+        sync(self.loop, self._rm, path, recursive, maxdepth, _overwrites=overwrites_by_rm())
+
+    async def _rm(
+        self, path: Any, recursive: bool = False, maxdepth: int | None = None, _overwrites: bool = False, **_: Any
+    ) -> None:
         """Deletes in the cluster and in the origin. A namespace itself stays."""
         given = self._strip_protocol([path] if isinstance(path, str | os.PathLike) else [*path])
         if "" in given:
@@ -33,7 +40,7 @@ class Deletes(Base):
             await complete_async(_rules.await_successors(await self._entries(given), self._prune_timeout))
             await self._remove(given)
         elif given:
-            await self._remove_matches(given, recursive, maxdepth)
+            await self._remove_matches(given, recursive, maxdepth, _overwrites or overwrites_by_rm())
 
     async def _rm_file(self, path: str, **_: Any) -> None:
         await self._remove([self._strip_protocol(path)])
@@ -52,7 +59,7 @@ class Deletes(Base):
                 raise needs_recursive("removing", path)
             raise FileNotFoundError(errno.ENOENT, "no such object", path)
 
-    async def _remove_matches(self, given: list[str], recursive: bool, maxdepth: int | None) -> None:
+    async def _remove_matches(self, given: list[str], recursive: bool, maxdepth: int | None, overwrites: bool) -> None:
         """Deletes what folders and patterns select."""
         literal_paths = [path for path in given if not has_magic(path)]
         empties_folders = recursive and not maxdepth
@@ -76,7 +83,7 @@ class Deletes(Base):
         await complete_async(_rules.await_successors(entries, self._prune_timeout))
         if recursive and not self._cluster_only:
             named = await self._entries(literal_paths)
-            if not await complete_async(_rules.await_uploads_beside(named, entries, self._removal_timeout)):
+            if not await complete_async(_rules.await_uploads_beside(named, entries, self._removal_timeout, overwrites)):
                 return
 
         watches = await complete_async(_rules.watch(entries))
