@@ -8,7 +8,7 @@ use quarry_client::{
 use quarry_local::{LocalCluster, Member, PanicCheck, Signal};
 use quarry_tests::{Seed, calls, cluster::spec, soon, tools, wait::TIMEOUT};
 use serde_json::{Map, Value};
-use std::{fs, path::Path, process::Command};
+use std::{fs, path::Path, process::Command, time::Duration};
 use tempfile::TempDir;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
@@ -105,7 +105,12 @@ impl Recorded {
             assert_eq!(namespace["copies"], info.copies);
             let values = members(&namespace["values"]);
             match namespace["class"].as_str().unwrap() {
-                "objects" => self.assert_objects(&client.objects(&info.name).await.unwrap(), &info.name, values).await,
+                "objects" => {
+                    // Unpacking gives the origin's files new inodes, so they would count as replaced.
+                    let change = NamespaceChange::new().revalidate_after(Duration::from_hours(24));
+                    client.set_namespace(&info.name, change).await.unwrap();
+                    self.assert_objects(&client.objects(&info.name).await.unwrap(), &info.name, values).await;
+                }
                 "cache" if !has_cache => assert_values(client, &info.name, &Map::new()).await,
                 _ => assert_values(client, &info.name, values).await,
             }
@@ -241,8 +246,8 @@ async fn a_folder_from_before_the_first_release_opens_with_its_state() {
 #[tokio::test]
 async fn what_release_f06f9ad_stored_opens_whole() {
     let mut recorded = Recorded::open("f06f9ad").await;
-    // This release has only values in memory: eight, with two copies each.
-    recorded.assert_keys(16).await;
+    // This release has only values in memory: eight in all.
+    recorded.assert_keys(8).await;
     assert_opens_whole(recorded).await;
 }
 

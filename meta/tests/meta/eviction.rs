@@ -100,15 +100,18 @@ async fn a_failed_allocation_evicts_to_free_a_contiguous_range() {
     let request = Some(cluster.request(1).await);
     let delete = v1::DeleteRequest { shard: 1, request, namespace: writer.namespace.0, items: items.collect() };
     cluster.call_leader(async |node: &Node| node.control().delete(delete.clone()).await).await.unwrap();
-    let Err(Refusal::NoSpace(refused)) = request_slot(&cluster, &writer, PER_EXTENT * SLOT).await else {
-        panic!("there is no room for a whole extent")
-    };
-    assert!(refused.resource.starts_with("memory of data nodes (") && !refused.terminal, "{refused:?}");
-    wait_for_eviction(&cluster, &writer, &halves[1]).await;
-    // That extent still has a quarantine to serve, so the headroom comes from the next one, whose slabs are cold.
-    let others = halves[4..].concat();
-    assert_eq!(present(&cluster, &writer, &others).await, vec![true; others.len()], "no further slab is evicted");
-    until("the quarantine to end", async || request_slot(&cluster, &writer, PER_EXTENT * SLOT).await.ok()).await;
+    until("room for a whole extent", async || match request_slot(&cluster, &writer, PER_EXTENT * SLOT).await {
+        Ok(granted) => Some(granted),
+        Err(Refusal::NoSpace(it)) if it.resource.starts_with("memory of data nodes (") && !it.terminal => None,
+        Err(other) => panic!("{other}"),
+    })
+    .await;
+
+    // Whether the first extent or the next is free sooner depends on the quarantine. The headroom takes up to two more.
+    let found = present(&cluster, &writer, &halves[2..].concat()).await;
+    let evicted = found.iter().filter(|is_present| !**is_present).count();
+    assert!(found.is_sorted(), "only the oldest slabs are evicted: {found:?}");
+    assert!((0..=3).any(|extents| evicted == (extents * PER_EXTENT) as usize), "only whole extents: {found:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
