@@ -68,7 +68,7 @@ class Cluster:
 
     def create_namespaces(self, object_copies: int = OBJECT_COPIES) -> None:
         copies, create = self.options.copies, f"{AS_ADMIN} quarry namespace create"
-        retry(f"{create} {BLOCKS} --copies {copies} --least {self.options.least or copies}")
+        retry(f"{create} {BLOCKS} --copies {copies} --min-copies {self.options.least or copies}")
         retry(f"{create} {OBJECTS} --class objects --upload manual --copies {object_copies}")
 
     def drain(self, node: int) -> None:

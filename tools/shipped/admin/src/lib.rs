@@ -66,6 +66,7 @@ mod tests {
             node,
             cluster: Bytes::from_static(&[1; 16]),
             node_silence_ms: 10_000,
+            state_version_read: quarry_meta::StateVersion::NEWEST.number().into(),
             groups: vec![group(0), group(1)],
             data_nodes: vec![v1::DataNodeStatus {
                 node: 101,

@@ -12,6 +12,7 @@ use crate::{
     health::{Health, STOPPED, State, Support, VOTERS_MIN, late_after_ms, paths},
     leader_of,
 };
+use quarry_meta::StateVersion;
 use quarry_proto::v1;
 use quarry_tools_common::output::plural;
 use quarry_wire::ids::NodeId;
@@ -65,6 +66,10 @@ impl Health {
             health.add(State::Unavailable, "no meta node answers for any group".to_owned());
         }
         for reply in &replies {
+            if reply.state_version_read < StateVersion::BASELINE.number().into() {
+                let problem = "runs a release that is too old for a rolling update: stop all nodes, and upgrade them";
+                health.add(State::Degraded, format!("{} {problem}", NodeId(reply.node)));
+            }
             for stopped in reply.groups.iter().filter(|it| it.role == STOPPED) {
                 let problem = format!("group {} has stopped on {}", stopped.group, NodeId(reply.node));
                 health.add(State::Degraded, problem);

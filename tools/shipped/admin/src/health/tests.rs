@@ -17,6 +17,14 @@ fn health_distinguishes_healthy_degraded_and_leaderless_clusters() {
 }
 
 #[test]
+fn a_meta_node_that_is_too_old_for_a_rolling_update_is_named() {
+    let old = v1::StatusReply { state_version_read: 11, ..reply(3, "follower", 3, 1) };
+    let health = Health::judge(&addresses(), &[Ok(reply(1, "leader", 3, 1)), Ok(reply(2, "follower", 3, 1)), Ok(old)]);
+    let problem = "node-3 runs a release that is too old for a rolling update: stop all nodes, and upgrade them";
+    assert_eq!(health, Health { state: State::Degraded, problems: vec![problem.to_owned()] });
+}
+
+#[test]
 fn a_leader_that_all_follow_but_few_answer_cannot_commit() {
     let judged = |lacks_majority, unreached: &[u64]| {
         let mut leader = reply(1, "leader", 3, 1);

@@ -1,7 +1,7 @@
 //! Keeps a log that is not read from blocking the process: one thread writes, and the lines wait for it in a queue.
 //!
 //! Lines that do not fit, or cannot be written, are dropped and counted. The count is logged once the reader has caught
-//! up.
+//! up. `tracing-appender` has no limit in bytes, and no way to add a fatal line to a full queue.
 
 use parking_lot::{Condvar, Mutex};
 use std::{collections::VecDeque, io::Write, time::Duration};

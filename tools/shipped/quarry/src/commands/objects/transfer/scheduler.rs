@@ -241,7 +241,9 @@ impl Transfers {
             Target::File(path) => Box::pin(self.download(step, input, Some(path))).await,
             Target::InFolder(root, relative) => {
                 let path = prepare(root, relative, self.dry_run)?;
-                if let Some(stat) = input.stat.as_ref().filter(|_| !self.dry_run) {
+                if !self.dry_run
+                    && let Some(stat) = &input.stat
+                {
                     write_marks(&path, &stat.metadata)?;
                 }
                 Box::pin(self.download(step, input, Some(&path))).await
