@@ -66,7 +66,7 @@ type PutOptions struct {
 	// After makes the object a marker, which the origin gets after these objects: at most 100,000. Only Key and ETag
 	// are used.
 	After []Stat
-	// TTL frees the object's pages after this time, even if it is not uploaded by then.
+	// TTL frees the object's pages after this time. It waits only for an upload that is due.
 	TTL time.Duration
 }
 

@@ -572,6 +572,7 @@ async fn mutated_object_requests_publish_and_remove_nothing() {
         seen,
         recheck: true,
         awaited: true,
+        includes_never: true,
     };
 
     let describe = v1::DescribeObjectsRequest { seen: known.changes.and_then(|changes| changes.at) };

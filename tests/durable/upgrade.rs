@@ -228,7 +228,7 @@ async fn the_last_release_is_updated_and_rolled_back_under_load() {
             let hashes = cluster.raft_admin(&["hash"]).await.expect_success();
             assert!(hashes["groups"].as_array().unwrap().iter().all(|it| it["verdict"] == "same"), "{hashes}");
         }
-        assert_eq!(cluster.raft_admin(&["finish-upgrade"]).await.expect_success()["state_version"], 12);
+        assert_eq!(cluster.raft_admin(&["finish-upgrade"]).await.expect_success()["state_version"], 13);
         load.wait_for_progress().await;
         load.is_stopped.set(true);
     };

@@ -56,7 +56,7 @@ impl Recorded {
         let space = soon("the meta node has applied its logs", async || {
             let status = calls::status(&address).await.ok()?;
             let is_current = status.groups.iter().all(|it| it.role == "leader" && it.applied >= it.last_log);
-            (is_current && !status.upgrade_unfinished).then_some(status.space)
+            is_current.then_some(status.space)
         })
         .await;
         assert_eq!(space.iter().map(|it| it.keys).sum::<u64>(), expected, "{space:?}");
@@ -71,9 +71,8 @@ impl Recorded {
         self.cluster.wait_recovered(TIMEOUT).await.unwrap();
         let file = Cluster::from_file(self.cluster.cluster_file()).unwrap();
         let client = Client::connect(file, Options { timeout: TIMEOUT, ..Options::default() }).await.unwrap();
-        let address = self.cluster.address(META);
-        let is_raised = async || (!calls::status(&address).await.ok()?.upgrade_unfinished).then_some(());
-        soon("the leader has raised the state version", is_raised).await;
+        let file = self.cluster.cluster_file().display().to_string();
+        tools::run("raft-admin", &["finish-upgrade", "--cluster", &file]).await.expect_success();
         client
     }
 

@@ -118,17 +118,24 @@ async fn create_without_check(rig: &Rig, name: &str, origin: OriginUrl) {
 }
 
 #[tokio::test]
-async fn a_hold_that_ends_in_an_outage_leaves_an_expired_object_and_an_alarm() {
+async fn in_an_outage_a_hold_spares_a_due_object_and_leaves_a_manual_one_expired_with_an_alarm() {
     let rig = Setup::with_clouds().await.start().await;
     let check = async |backend| {
         let site = rig.site_with(backend, |spec| spec.ttl(Duration::from_secs(1))).await;
-        let mut writer = site.objects.create("key").await.unwrap();
-        writer.write(b"never arrives").await.unwrap();
+        let manual = site.objects.with_options(ObjectOptions::new().upload(UploadMode::Manual));
+        let mut writers = [site.objects.create("due").await.unwrap(), manual.create("key").await.unwrap()];
+        for writer in &mut writers {
+            writer.write(b"bytes").await.unwrap();
+        }
         site.store.set_down(true);
-        writer.finish().await.unwrap();
+        for writer in writers {
+            writer.finish().await.unwrap();
+        }
         assert!(!site.wait_for("key", UploadState::Expired).await.cached);
+        assert!(site.stat("due").await.cached);
 
         site.store.set_down(false);
+        site.wait_for("due", UploadState::Uploaded).await;
         assert_fails!(site.objects.get("key").await, ObjectError::Expired { .. });
         assert_fails!(site.persist("key").await, ObjectError::NotUploaded { .. });
         assert_fails!(site.objects.create("key").await, ObjectError::Exists { .. });
@@ -149,29 +156,22 @@ async fn a_hold_that_ends_during_an_upload_waits_for_it() {
     let rig = Rig::shared().await;
     let check = async |backend| {
         let site = rig.site(backend).await;
-        // On a busy machine a hold may end before its upload begins. Each attempt doubles the hold.
-        for seconds in [1, 2, 4, 8, 16, 32] {
-            let (key, hold) = (&format!("held-{seconds}"), Duration::from_secs(seconds));
-            let trap = site.store.trap(Step::Stage, key);
-            site.put_with(key, ONE_PART, ObjectOptions::new().ttl(hold)).await;
-            let stage = tokio::select! {
-                stage = trap.sprung() => stage,
-                _ = site.wait_for(key, UploadState::Expired) => continue,
-            };
-            // A hold of the same length that starts later shows that the shard has dealt with the first.
-            site.put_with("clock", 1, ObjectOptions::new().ttl(hold).upload(UploadMode::Manual)).await;
-            site.wait_for("clock", UploadState::Expired).await;
-            let stat = site.stat(key).await;
-            // If the held request has timed out, another holder has finished the upload.
-            assert!(stat.state == Some(UploadState::Uploading) && stat.cached || stat.etag.is_some(), "{stat:?}");
-            site.assert_reads(key, ONE_PART).await;
+        let (key, hold) = ("held", Duration::from_secs(1));
+        let trap = site.store.trap(Step::Stage, key);
+        site.put_with(key, ONE_PART, ObjectOptions::new().ttl(hold)).await;
+        let stage = trap.sprung().await;
+        // A hold of the same length that starts later shows that the shard has dealt with the first.
+        site.put_with("clock", 1, ObjectOptions::new().ttl(hold).upload(UploadMode::Manual)).await;
+        site.wait_for("clock", UploadState::Expired).await;
+        let stat = site.stat(key).await;
+        // If the held request has timed out, another holder has finished the upload.
+        assert!(stat.state == Some(UploadState::Uploading) && stat.cached || stat.etag.is_some(), "{stat:?}");
+        site.assert_reads(key, ONE_PART).await;
 
-            stage.release().await;
-            site.assert_uploads(key, ONE_PART).await;
-            site.wait_until(key, "loses its pages", |stat: &ObjectStat| !stat.cached).await;
-            return site.assert_reads(key, ONE_PART).await;
-        }
-        panic!("no upload began within its hold");
+        stage.release().await;
+        site.assert_uploads(key, ONE_PART).await;
+        site.wait_until(key, "loses its pages", |stat: &ObjectStat| !stat.cached).await;
+        site.assert_reads(key, ONE_PART).await;
     };
     join_all(Backend::CLOUDS.map(check)).await;
 }

@@ -70,7 +70,7 @@ def test_due_steps_outlast_an_outage_and_changes_of_leader_without_their_writer(
     writer = cluster.connect(timeout=60)
     own = writer.objects(objects.name)
     # A put that begins during an outage gets no TTL, so these begin before it.
-    auto, plain = own.create("run/step-3/auto"), own.create("plain")
+    auto, plain = own.create("run/step-3/auto"), own.create("plain", upload="manual")
     first, second = put_parts(own, 1), put_parts(own, 2)
     own.put("run/step-2/.metadata", b"metadata", after=second, upload="manual")
     marker = own.create("run/step-1/.metadata", after=first)
@@ -102,7 +102,9 @@ def test_parts_expire_once_their_marker_cannot_arrive(cluster: LocalCluster, cli
         successor.finish()
         objects.delete("run/step-2/part-0")
         aborted.abort()
-        eventually(lambda: states(objects, "run/") | states(objects, "done-2") == {"expired"})
+        # The markers have started the uploads of their parts, which no TTL ends. That of the aborted one never did.
+        eventually(lambda: states(objects, "run/step-3/") | states(objects, "done-2") == {"expired"})
+    eventually(lambda: not any(it.cached for it in objects.scan("run/")), 120)
 
 
 def test_a_full_quota_fails_new_puts_and_spares_a_due_step(cluster: LocalCluster, client: Client) -> None:

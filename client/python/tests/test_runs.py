@@ -196,16 +196,17 @@ def test_half_a_copy_by_another_tool_is_not_complete(cluster: LocalCluster, obje
         run.latest(strict=True)
 
 
-def test_an_interrupted_persist_is_continued(objects: Objects) -> None:
+def test_a_persist_uploads_a_step_in_place_and_continues_an_interrupted_one(objects: Objects) -> None:
     run = Run(objects)
-    # Step 1 was interrupted while it was copied away, and step 2 while it was copied back.
-    for whole, half in (("step-1", "step-1.persisting"), ("step-2.persisting", "step-2")):
-        parts = [objects.put(f"{whole}/{name}", name.encode(), upload="never") for name in "ab"]
-        objects.put(f"{whole}/.metadata", b"", after=parts, upload="never")
-        objects.put(f"{half}/a", b"a", upload="never")
-    assert run.latest().key == "step-2.persisting"
-    for step in (2, 1, 1):
-        assert run.persist(step, 120) == qs.Checkpoint(step, f"step-{step}", "complete", True, True, 2, "")
-    assert [objects.get(key) for key in objects.list()] == [b"", b"", b"a", b"b"] * 2
-    # Step 1 was written last, but not saved last.
-    assert run.keep_last(1, keep_every=0) == [1]
+    # The persist of step 2 was interrupted after one part, and that of step 3 in release 0.4.0.
+    for folder, first in (("step-1", "never"), ("step-2", "auto"), ("step-3.persisting", "never")):
+        parts = [objects.put(f"{folder}/a", b"a", upload=first), objects.put(f"{folder}/b", b"b", upload="never")]
+        objects.put(f"{folder}/.metadata", b"", after=parts, upload="never")
+    versions = {it.key: it.version for it in objects.scan()}
+    with pytest.raises(qs.QuarryError, match="never"):
+        objects.persist("step-1/a")
+    for step, folder in ((3, "step-3.persisting"), (2, "step-2"), (1, "step-1"), (1, "step-1")):
+        assert run.persist(step, 120) == qs.Checkpoint(step, folder, "complete", True, True, 2, "")
+    assert {it.key: it.version for it in objects.scan() if not it.key.endswith(".milestone")} == versions
+    assert run.keep_last(1) == []
+    assert run.keep_last(1, keep_every=0) == [1, 2]

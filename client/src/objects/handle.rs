@@ -12,7 +12,7 @@ use super::{
     put::{outage::Outage, source::FileWindow},
     requests::{
         origin::Origin,
-        shards::{Lookup, Shards},
+        shards::{Lookup, Query, Shards},
     },
     types::Record,
 };
@@ -263,8 +263,17 @@ impl Objects {
     /// Returns one result per key, in order. An object that only the origin has counts as persisted. The usual errors
     /// are [`ObjectError::NotFound`], [`ObjectError::NotUploaded`] and [`ObjectError::UploadTimeout`].
     pub async fn persist(&self, keys: &[ObjectKey], timeout: Duration) -> Vec<Result<ObjectStat, ObjectError>> {
+        self.persist_by(Query::Persist, keys, timeout).await
+    }
+
+    pub(crate) async fn persist_by(
+        &self,
+        start: Query,
+        keys: &[ObjectKey],
+        timeout: Duration,
+    ) -> Vec<Result<ObjectStat, ObjectError>> {
         let results =
-            calls::call(&self.shared.session, "persist", Box::pin(persist::persist(self, keys, timeout))).await;
+            calls::call(&self.shared.session, "persist", Box::pin(persist::persist(self, keys, start, timeout))).await;
         metrics::record_object_call("persist", results.iter().all(Result::is_ok));
         results
     }

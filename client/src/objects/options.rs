@@ -162,7 +162,7 @@ impl ObjectOptions {
         self
     }
 
-    /// Frees the object's pages this long after the put, 1 ms to 30 days, even if it is not uploaded by then.
+    /// Frees the object's pages this long after the put, 1 ms to 30 days. It waits only for an upload that is due.
     /// Only a [marker](Self::after) whose upload is due postpones that, for itself and the objects that it names.
     pub const fn ttl(mut self, ttl: Duration) -> Self {
         self.hold = Some(ttl);

@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     boxed,
-    error::CallError,
+    error::{CallError, NamespaceError},
     limits::{TimeLimit, poll_pause},
 };
 use futures::{StreamExt as _, future::join_all, stream};
@@ -28,6 +28,8 @@ const CALLS_AT_ONCE: usize = 4;
 #[derive(Debug)]
 struct Wait {
     key: ObjectKey,
+    /// The query that starts the upload.
+    start: Query,
     /// The object as last seen.
     seen: Option<ObjectStat>,
     /// The last error that a later round may get past.
@@ -35,17 +37,19 @@ struct Wait {
     result: Option<Result<ObjectStat, ObjectError>>,
 }
 
+/// `start` is [`Query::Persist`] or [`Query::PersistNever`].
 #[boxed]
 pub(crate) async fn persist(
     objects: &Objects,
     keys: &[ObjectKey],
+    start: Query,
     timeout: Duration,
 ) -> Vec<Result<ObjectStat, ObjectError>> {
     let limit = match objects.limit() {
         Ok(limit) => limit,
         Err(error) => return vec![Err(error); keys.len()],
     };
-    let mut waits: Vec<Wait> = keys.iter().map(|key| Wait::new(key.clone(), None)).collect();
+    let mut waits: Vec<Wait> = keys.iter().map(|key| Wait { start, ..Wait::new(key.clone(), None) }).collect();
     run(objects, &mut waits, timeout, limit).await;
     waits.into_iter().map(Wait::outcome).collect()
 }
@@ -184,12 +188,12 @@ async fn check_origin(
 
 impl Wait {
     const fn new(key: ObjectKey, seen: Option<ObjectStat>) -> Self {
-        Self { key, seen, error: None, result: None }
+        Self { key, start: Query::Persist, seen, error: None, result: None }
     }
 
     fn query(&self) -> Query {
         let needs_start = self.seen.as_ref().is_none_or(|stat| stat.state == Some(UploadState::Manual));
-        if needs_start { Query::Persist } else { Query::Await }
+        if needs_start { self.start } else { Query::Await }
     }
 
     /// Takes in the shard's record. Sets the result unless the upload is still to come or in progress.
@@ -202,6 +206,9 @@ impl Wait {
         self.result = match stat.state {
             Some(UploadState::Uploaded) => Some(Ok(stat.clone())),
             Some(UploadState::Pending | UploadState::Manual | UploadState::Uploading) => None,
+            Some(UploadState::Never) if self.start == Query::PersistNever => {
+                Some(Err(ObjectError::Namespace(NamespaceError::UpgradeUnfinished)))
+            }
             _ => Some(Err(ObjectError::NotUploaded { stat: Box::new(stat.clone()) })),
         };
         self.seen = Some(stat);

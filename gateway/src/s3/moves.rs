@@ -1,6 +1,9 @@
 //! Keeps a bucket's TTL from ending a copy before its upload. An S3 tool moves an object by copying it and deleting the
 //! source, so any copy may become the only one.
 //!
+//! From state version 13, the shard lets no TTL end an upload that is due. This file covers the time until
+//! `finish-upgrade`, so it goes once that version is the baseline.
+//!
 //! CopyObject gives its copy the longest TTL. A multipart upload has its TTL before a part shows that it is a copy, so
 //! its completion waits for the upload instead.
 

@@ -47,6 +47,8 @@ pub(crate) enum Feature {
     Receipts,
     /// A namespace whose pins hold most of the memory does not use up the limit of the others.
     PinShares,
+    /// An object whose upload is due outlives its hold.
+    DueUploadsStay,
 }
 
 impl Feature {
@@ -69,6 +71,7 @@ impl Feature {
             | Self::ReplacedUploads => StateVersion::V10,
             Self::Keeps | Self::RewriteCredit => StateVersion::V11,
             Self::MetadataBudget | Self::Receipts | Self::PinShares => StateVersion::V12,
+            Self::DueUploadsStay => StateVersion::V13,
         }
     }
 }

@@ -4,7 +4,7 @@
 //! snapshot = magic "QRYS" (4) ‖ state version (2, LE) ‖ machine: 0 directory, 1 shard (1) ‖ postcard(state)
 //! ```
 //! Versions 7 and 8 each append their fields to the layout of the version before. Version 9 appends the fields of both,
-//! which may be unused, and its own. Versions 10 to 12 each append their fields to the layout before.
+//! which may be unused, and its own. Versions 10 to 13 each append their fields to the layout before.
 //!
 //! All maps are ordered, so equal states have equal bytes and replicas can compare their SHA-256. Indexes are not
 //! stored: decoding rebuilds them and validates the state.
@@ -52,6 +52,8 @@ pub(crate) trait Stored: Serialize + DeserializeOwned {
     type Version11: Serialize + DeserializeOwned;
     /// The fields that version 12 appends to the layout of version 11.
     type Version12: Serialize + DeserializeOwned;
+    /// The fields that version 13 appends to the layout of version 12.
+    type Version13: Serialize + DeserializeOwned;
 
     /// The appended fields that the state's version has. A state with the second has the first.
     fn extensions(&self) -> (Option<&Self::Durable>, Option<&Self::Objects>);
@@ -77,6 +79,11 @@ pub(crate) trait Stored: Serialize + DeserializeOwned {
     fn extension_12(&self) -> Option<Self::Version12>;
 
     fn extended_12(self, fields: Self::Version12) -> Self;
+
+    /// The fields of version 13, if the state has that version. It then has version 12 too.
+    fn extension_13(&self) -> Option<Self::Version13>;
+
+    fn extended_13(self, fields: Self::Version13) -> Self;
 }
 
 /// Why a snapshot cannot be loaded.
@@ -129,7 +136,9 @@ pub(crate) fn encode_to<T: Stored>(machine: Machine, state: &T, out: impl io::Wr
     let fields_10 = state.extension_10();
     let fields_11 = state.extension_11();
     let fields_12 = state.extension_12();
+    let fields_13 = state.extension_13();
     let version = match (&fields_9, state.extensions()) {
+        (Some(_), _) if fields_13.is_some() => StateVersion::V13,
         (Some(_), _) if fields_12.is_some() => StateVersion::V12,
         (Some(_), _) if fields_11.is_some() => StateVersion::V11,
         (Some(_), _) if fields_10.is_some() => StateVersion::V10,
@@ -149,21 +158,10 @@ pub(crate) fn encode_to<T: Stored>(machine: Machine, state: &T, out: impl io::Wr
             postcard::serialize_with_flavor(&(state, durable, objects), &mut sink)
         }
     };
-    if written.is_ok()
-        && let Some(fields) = fields_10
-    {
-        written = postcard::serialize_with_flavor(&fields, &mut sink);
-    }
-    if written.is_ok()
-        && let Some(fields) = fields_11
-    {
-        written = postcard::serialize_with_flavor(&fields, &mut sink);
-    }
-    if written.is_ok()
-        && let Some(fields) = fields_12
-    {
-        written = postcard::serialize_with_flavor(&fields, &mut sink);
-    }
+    written = written.and_then(|()| sink.append(fields_10));
+    written = written.and_then(|()| sink.append(fields_11));
+    written = written.and_then(|()| sink.append(fields_12));
+    written = written.and_then(|()| sink.append(fields_13));
 
     if let Some(error) = sink.failed {
         return Err(error);
@@ -206,15 +204,7 @@ pub(crate) fn decode_from<T: Stored>(machine: Machine, input: impl io::Read) -> 
         7 => Deserialize::deserialize(&mut decoder).map(|(state, durable)| T::extended(state, durable, None)),
         8 => Deserialize::deserialize(&mut decoder)
             .map(|(state, durable, objects)| T::extended(state, durable, Some(objects))),
-        9 => Deserialize::deserialize(&mut decoder).map(|(state, fields_9)| T::extended_9(state, fields_9)),
-        10 => Deserialize::deserialize(&mut decoder)
-            .map(|(state, fields_9, fields_10)| T::extended_9(state, fields_9).extended_10(fields_10)),
-        11 => Deserialize::deserialize(&mut decoder).map(|(state, fields_9, fields_10, fields_11)| {
-            T::extended_9(state, fields_9).extended_10(fields_10).extended_11(fields_11)
-        }),
-        _ => Deserialize::deserialize(&mut decoder).map(|(state, fields_9, fields_10, fields_11, fields_12)| {
-            T::extended_9(state, fields_9).extended_10(fields_10).extended_11(fields_11).extended_12(fields_12)
-        }),
+        9.. => decode_appended(version, &mut decoder),
     };
 
     if let Some(error) = source.failed {
@@ -226,6 +216,28 @@ pub(crate) fn decode_from<T: Stored>(machine: Machine, input: impl io::Read) -> 
         Ok(rest) => Err(body(format!("{rest} trailing bytes"))),
         Err(error) => Err(body(error.to_string())),
     }
+}
+
+/// Decodes a state of version 9, and then the fields of each later version up to `version`.
+fn decode_appended<'de, T: Stored, F: de_flavors::Flavor<'de>>(
+    version: u16,
+    decoder: &mut postcard::Deserializer<'de, F>,
+) -> postcard::Result<T> {
+    let (state, fields_9) = Deserialize::deserialize(&mut *decoder)?;
+    let mut state = T::extended_9(state, fields_9);
+    if version >= 10 {
+        state = state.extended_10(Deserialize::deserialize(&mut *decoder)?);
+    }
+    if version >= 11 {
+        state = state.extended_11(Deserialize::deserialize(&mut *decoder)?);
+    }
+    if version >= 12 {
+        state = state.extended_12(Deserialize::deserialize(&mut *decoder)?);
+    }
+    if version >= 13 {
+        state = state.extended_13(Deserialize::deserialize(&mut *decoder)?);
+    }
+    Ok(state)
 }
 
 /// SHA-256 over the canonical bytes of `state`.
@@ -257,6 +269,13 @@ pub fn hash_written(write: impl FnOnce(&mut dyn io::Write) -> io::Result<()>) ->
 struct Sink<W: io::Write> {
     out: BufWriter<W>,
     failed: Option<io::Error>,
+}
+
+impl<W: io::Write> Sink<W> {
+    /// Writes the fields of a version, if the state has it.
+    fn append(&mut self, fields: Option<impl Serialize>) -> postcard::Result<()> {
+        fields.map_or(Ok(()), |fields| postcard::serialize_with_flavor(&fields, self))
+    }
 }
 
 impl<W: io::Write> ser_flavors::Flavor for &mut Sink<W> {

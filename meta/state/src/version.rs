@@ -30,6 +30,8 @@ pub enum StateVersion {
     V11,
     /// The version of release 0.4.0.
     V12,
+    /// The version of release 0.5.0.
+    V13,
 }
 
 struct Row {
@@ -44,7 +46,7 @@ impl StateVersion {
     /// The oldest version that is served. A leader raises its group to it before it does anything else.
     pub const BASELINE: Self = Self::V12;
     /// The version of a new cluster.
-    pub const NEWEST: Self = Self::V12;
+    pub const NEWEST: Self = Self::V13;
 
     const fn row(self) -> Row {
         match self {
@@ -55,6 +57,7 @@ impl StateVersion {
             Self::V10 => Row { number: 10, storage_version: 5, adds: "the digests of objects" },
             Self::V11 => Row { number: 11, storage_version: 6, adds: "TTLs that wait for markers" },
             Self::V12 => Row { number: 12, storage_version: 7, adds: "limits on metadata" },
+            Self::V13 => Row { number: 13, storage_version: 8, adds: "TTLs that wait for uploads" },
         }
     }
 
@@ -82,14 +85,14 @@ impl ShardCommand {
     /// Raises a shard from any earlier version to [`StateVersion::BASELINE`].
     pub const ENTER_BASELINE: Self = Self::EnableVersion12;
     /// Raises a shard to [`StateVersion::NEWEST`].
-    pub const ENTER_NEWEST: Self = Self::EnableVersion12;
+    pub const ENTER_NEWEST: Self = Self::EnableVersion13;
 }
 
 impl DirectoryCommand {
     /// Raises the directory from any earlier version to [`StateVersion::BASELINE`].
     pub const ENTER_BASELINE: Self = Self::EnableVersion12;
     /// Raises the directory to [`StateVersion::NEWEST`].
-    pub const ENTER_NEWEST: Self = Self::EnableVersion12;
+    pub const ENTER_NEWEST: Self = Self::EnableVersion13;
 }
 
 impl Shard {

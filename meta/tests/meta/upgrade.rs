@@ -92,10 +92,10 @@ async fn leaders_raise_their_groups_unasked_and_need_only_a_majority() {
         assert!(is_marked(&cluster.nodes[0]), "the folder is marked before any group has a leader");
         for id in [2, 3].map(NodeId) {
             cluster.restart(id).await;
-            until("all groups at the baseline, and the catalog", async || {
+            until("a catalog, and an upgrade that waits for the administrator", async || {
                 let status =
                     cluster.nodes[usize::try_from(id.0).unwrap() - 1].admin().status(v1::StatusRequest {}).await;
-                status.ok().filter(|it| !it.get_ref().upgrade_unfinished && !it.get_ref().durable.is_empty())
+                status.ok().filter(|it| it.get_ref().upgrade_unfinished && !it.get_ref().durable.is_empty())
             })
             .await;
         }

@@ -112,7 +112,7 @@ def put(self: _Base, key: Key, data: Data | _Readable, **options: Unpack[PutOpti
     Options, whose defaults are the namespace's:
         copies: 1 to 3.
         upload: "auto", "manual" (after `persist`) or "never".
-        ttl: frees the object's pages after this many seconds, even if it is not uploaded by then.
+        ttl: frees the object's pages after this many seconds. It waits only for an upload that is due.
         content_type: its media type in the origin.
         metadata: names and values in ASCII, which are also stored in the origin.
         after: makes it a marker, which is uploaded after these objects: each an `ObjectStat` or `(key, version)`.

@@ -106,9 +106,8 @@ def wait_for(self: _Base, step: int, timeout: Seconds = 3600.0) -> Steps[Checkpo
 def persist(self: _Base, step: int, timeout: Seconds = UPLOAD_TIMEOUT) -> Steps[Checkpoint]:
     """Uploads a step and waits for the origin, or raises `UploadTimeoutError` after `timeout` seconds.
 
-    A step that `persist_every` skipped becomes a milestone. This process first copies it twice within the cluster,
-    which needs room for one more checkpoint, and can make a concurrent load of that step fail. Any other step is only
-    uploaded, and a later `keep_last` may delete it.
+    A step that `persist_every` skipped becomes a milestone. Any other step is only uploaded, and a later `keep_last`
+    may delete it.
     """
     return Checkpoint(**(yield from call(self._open(Terms()).persist(_number("step", step), seconds(timeout)))))
 

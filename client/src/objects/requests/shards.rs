@@ -43,6 +43,8 @@ pub(crate) enum Query {
     Await,
     /// Starts the uploads.
     Persist,
+    /// Also starts those of objects with upload mode never.
+    PersistNever,
     /// Also starts those of uploaded objects that the origin no longer has.
     Recheck,
 }
@@ -105,11 +107,12 @@ impl Shards {
         query: Query,
         deadline: Instant,
     ) -> Result<Vec<Lookup>, CallError> {
-        let persist = matches!(query, Query::Persist | Query::Recheck);
+        let persist = matches!(query, Query::Persist | Query::PersistNever | Query::Recheck);
         let call = if persist { rpc::persist_objects } else { rpc::stat_objects };
         let recheck = query == Query::Recheck;
         let awaited = query == Query::Await;
-        let request = v1::ObjectKeys { recheck, awaited, ..self.keys(shard, keys) };
+        let includes_never = query == Query::PersistNever;
+        let request = v1::ObjectKeys { recheck, awaited, includes_never, ..self.keys(shard, keys) };
         let reply = self.control().call_leader(shard.0, call(&request), deadline).await?;
         self.control().record_reply(shard.0, reply.applied_ms, reply.changes);
         if reply.items.len() != keys.len() {
@@ -221,6 +224,7 @@ impl Shards {
             seen: self.seen(),
             recheck: false,
             awaited: false,
+            includes_never: false,
         }
     }
 }

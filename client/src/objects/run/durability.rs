@@ -34,10 +34,7 @@ impl Durability {
             // An object without a state is known only to the origin.
             None | Some(UploadState::Uploaded) => Self::InOrigin,
             _ if !marker.cached => Self::Missing,
-            // A due upload suspends the TTL only of an object that was put with a list of parts (`is_marker`).
-            Some(UploadState::Pending | UploadState::Uploading) if marker.is_marker || marker.hold_left.is_none() => {
-                Self::Uploading
-            }
+            Some(UploadState::Pending | UploadState::Uploading) => Self::Uploading,
             _ if marker.hold_left.is_some() => Self::Expiring,
             _ => Self::InCluster,
         }

@@ -186,10 +186,7 @@ impl Run {
 
     /// Uploads the checkpoint of `step`, and waits at most `timeout` for the origin to have it.
     ///
-    /// One that was saved with upload mode never is written again, and becomes a milestone. This process then copies it
-    /// twice within the cluster, which needs room for one more checkpoint. The step is complete all the time, though for
-    /// a while in the folder `step-N.persisting`, so a load that runs meanwhile can fail. Any other checkpoint is only
-    /// uploaded, and does not become a milestone.
+    /// One that was saved with upload mode never is uploaded too, and becomes a milestone. Any other checkpoint does not.
     ///
     /// # Errors
     /// [`ObjectError::InvalidOption`] unless `step` is complete and the namespace has an origin; otherwise as for a put

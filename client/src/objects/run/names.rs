@@ -14,7 +14,7 @@ use std::{
 pub const METADATA: &str = ".metadata";
 /// An empty object that records the delete of its folder, for the time after `.metadata` is gone.
 pub(super) const DELETING: &str = ".deleting";
-/// The end of the folder that holds a checkpoint while a persist writes it again.
+/// The end of the folder in which a persist of release 0.4.0 kept a copy. After an interruption, it may be the only one.
 pub(super) const STAGE_SUFFIX: &str = ".persisting";
 /// The end of the name of a data file of PyTorch.
 pub const PART_SUFFIX: &str = ".distcp";

@@ -59,7 +59,7 @@ pub(super) async fn delete(
         // Nothing is left to delete, unless the origin has not answered: it may have the step.
         return scanner.origin_failure().map_or(Ok(Vec::new()), Err);
     }
-    // An interrupted persist leaves `step-N.persisting` beside `step-N`. The two count as one, and both are deleted.
+    // An interrupted persist of release 0.4.0 left `step-N.persisting` beside `step-N`. The two count as one, and both are deleted.
     // Different names with one number, such as `step-1` and `step_1`, are ambiguous.
     let final_keys: BTreeSet<&str> =
         folders.iter().filter(|it| has_step(it)).map(|it| it.checkpoint.key.trim_end_matches(STAGE_SUFFIX)).collect();
@@ -167,7 +167,7 @@ pub(super) fn complete(folders: &[Folder], step: u64) -> Result<&Folder, ObjectE
 }
 
 /// Fails if a folder that is to be deleted holds a part of a complete checkpoint that stays.
-pub(super) fn check_not_needed(folders: &[Folder], is_deleted: impl Fn(&Folder) -> bool) -> Result<(), ObjectError> {
+fn check_not_needed(folders: &[Folder], is_deleted: impl Fn(&Folder) -> bool) -> Result<(), ObjectError> {
     let deleted_keys: BTreeSet<&str> =
         folders.iter().filter(|it| is_deleted(it)).map(|it| it.checkpoint.key.as_str()).collect();
     for folder in folders.iter().filter(|it| !is_deleted(it) && it.is_complete()) {

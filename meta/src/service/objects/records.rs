@@ -13,7 +13,7 @@ use crate::{
 };
 use futures::future::try_join_all;
 use quarry_meta_state::{
-    Shard,
+    Shard, StateVersion,
     shard::objects::{
         ObjectCommand, ObjectCount, ObjectId, ObjectOutcome, ObjectRecord, ObjectRefusal, foreign_version,
     },
@@ -82,8 +82,9 @@ impl ObjectsService {
         request: v1::ObjectKeys,
         deadline: Instant,
     ) -> Result<v1::StatObjectsReply, Refusal> {
-        use UploadState::{Conflict, Expired, Failed, Manual, Pending};
+        use UploadState::{Conflict, Expired, Failed, Manual, Never, Pending};
         let rechecks = request.recheck;
+        let includes_never = request.includes_never;
         let keys = self.keys(request, deadline).await?;
 
         if rechecks {
@@ -101,9 +102,17 @@ impl ObjectsService {
                 let records = records.filter(|record| record.state().is_some_and(|state| states.contains(&state)));
                 records.map(|record| record.id.clone()).collect()
             };
-            (in_states(&[Manual, Failed, Conflict, Expired]), in_states(&[Pending]))
+            // In an earlier state version, the reply shows that the mode has not changed.
+            let may_change_mode = includes_never && state.has_entered(StateVersion::V13);
+            let never = if may_change_mode { in_states(&[Never]) } else { Vec::new() };
+            (never, in_states(&[Manual, Failed, Conflict, Expired]), in_states(&[Pending]))
         };
-        let (stopped, pending) = keys.shard.hosted.read_linearized(deadline, read).await?;
+        let (never, mut stopped, pending) = keys.shard.hosted.read_linearized(deadline, read).await?;
+        if !never.is_empty() {
+            let done = keys.shard.propose_object(ObjectCommand::AllowUpload(never.clone()), deadline).await?;
+            done.outcome.map_err(|refusal| refused(refusal, done.at))?;
+            stopped.extend(never);
+        }
         if stopped.is_empty() {
             keys.record_awaited();
         } else {

@@ -154,6 +154,8 @@ pub enum DirectoryCommand {
         /// The region's incarnation in the process that stops. The command does nothing if it has ended.
         incarnation: Incarnation,
     },
+    /// Like `EnableVersion12`, for state version 13, which includes version 12.
+    EnableVersion13,
 }
 
 /// The result of a [`DirectoryCommand`].

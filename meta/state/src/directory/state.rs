@@ -79,6 +79,9 @@ pub struct Directory {
     /// The same for version 12.
     #[serde(skip)]
     pub(super) has_version_12: bool,
+    /// The same for version 13.
+    #[serde(skip)]
+    pub(super) has_version_13: bool,
     /// Empty before state version 9. Snapshots store this field separately.
     #[serde(skip)]
     pub(super) origins: OriginRecords,
@@ -121,6 +124,7 @@ impl Directory {
             has_version_10: false,
             has_version_11: false,
             has_version_12: false,
+            has_version_13: false,
             origins: OriginRecords::default(),
             removals: Removals::default(),
         }
@@ -167,24 +171,28 @@ impl Directory {
             DirectoryCommand::CreateObjectNamespace { request, name, policy, objects } => {
                 DirectoryOutcome::Namespace(self.create_object_namespace(request, &name, policy, objects))
             }
-            DirectoryCommand::EnableVersion9
-            | DirectoryCommand::EnableVersion10
-            | DirectoryCommand::EnableVersion11
-            | DirectoryCommand::EnableVersion12 => {
-                self.has_version_10 |= !matches!(command, DirectoryCommand::EnableVersion9);
-                self.has_version_11 |=
-                    matches!(command, DirectoryCommand::EnableVersion11 | DirectoryCommand::EnableVersion12);
-                self.has_version_12 |= matches!(command, DirectoryCommand::EnableVersion12);
-                self.origins.exempt_up_to.get_or_insert(self.namespace_last);
-                self.has_version_9 = true;
-                DirectoryOutcome::Enabled
-            }
+            DirectoryCommand::EnableVersion9 => self.enter(StateVersion::V9),
+            DirectoryCommand::EnableVersion10 => self.enter(StateVersion::V10),
+            DirectoryCommand::EnableVersion11 => self.enter(StateVersion::V11),
+            DirectoryCommand::EnableVersion12 => self.enter(StateVersion::V12),
+            DirectoryCommand::EnableVersion13 => self.enter(StateVersion::V13),
             DirectoryCommand::IdentifyFolder { name, identity } => {
                 self.identify_folder(name, identity);
                 DirectoryOutcome::Identified
             }
             DirectoryCommand::Namespace(command) => DirectoryOutcome::Namespace(self.apply_namespace(command)),
         }
+    }
+
+    /// Raises the directory to `version`, which is at least 9.
+    fn enter(&mut self, version: StateVersion) -> DirectoryOutcome {
+        self.origins.exempt_up_to.get_or_insert(self.namespace_last);
+        self.has_version_9 = true;
+        self.has_version_10 |= version >= StateVersion::V10;
+        self.has_version_11 |= version >= StateVersion::V11;
+        self.has_version_12 |= version >= StateVersion::V12;
+        self.has_version_13 |= version >= StateVersion::V13;
+        DirectoryOutcome::Enabled
     }
 
     /// Whether the directory has entered `version`.
@@ -198,6 +206,7 @@ impl Directory {
             StateVersion::V10 => self.has_version_10,
             StateVersion::V11 => self.has_version_11,
             StateVersion::V12 => self.has_version_12,
+            StateVersion::V13 => self.has_version_13,
         }
     }
 

@@ -69,6 +69,7 @@ impl snapshot::Stored for Directory {
     type Version10 = ();
     type Version11 = ();
     type Version12 = ();
+    type Version13 = ();
 
     fn extensions(&self) -> (Option<&()>, Option<&Self::Objects>) {
         let durable = if self.is_objects_enabled() { Some(&()) } else { None };
@@ -109,5 +110,13 @@ impl snapshot::Stored for Directory {
 
     fn extended_12(self, (): ()) -> Self {
         Self { has_version_12: true, ..self }
+    }
+
+    fn extension_13(&self) -> Option<()> {
+        self.has_version_13.then_some(())
+    }
+
+    fn extended_13(self, (): ()) -> Self {
+        Self { has_version_13: true, ..self }
     }
 }

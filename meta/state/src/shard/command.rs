@@ -140,6 +140,8 @@ pub enum ShardCommand {
     EnableVersion11,
     /// Raises the shard to state version 12, which includes version 11.
     EnableVersion12,
+    /// Raises the shard to state version 13, which includes version 12.
+    EnableVersion13,
 }
 
 /// The result of a [`ShardCommand`].

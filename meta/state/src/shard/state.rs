@@ -166,6 +166,9 @@ pub struct Shard {
     /// The same for version 12.
     #[serde(skip)]
     pub(super) has_version_12: bool,
+    /// The same for version 13.
+    #[serde(skip)]
+    pub(super) has_version_13: bool,
 }
 
 impl Shard {
@@ -209,6 +212,7 @@ impl Shard {
             has_version_10: false,
             has_version_11: false,
             has_version_12: false,
+            has_version_13: false,
         }
     }
 
@@ -262,6 +266,10 @@ impl Shard {
                 self.enter_version_12();
                 ShardOutcome::Enabled
             }
+            ShardCommand::EnableVersion13 => {
+                self.enter_version_13();
+                ShardOutcome::Enabled
+            }
         }
     }
 
@@ -291,6 +299,12 @@ impl Shard {
         self.has_version_12 = true;
     }
 
+    /// Every command of state version 13 calls this first.
+    pub(super) fn enter_version_13(&mut self) {
+        self.enter_version_12();
+        self.has_version_13 = true;
+    }
+
     /// Whether the shard has entered `version`.
     #[must_use]
     pub const fn has_entered(&self, version: StateVersion) -> bool {
@@ -302,6 +316,7 @@ impl Shard {
             StateVersion::V10 => self.has_version_10,
             StateVersion::V11 => self.has_version_11,
             StateVersion::V12 => self.has_version_12,
+            StateVersion::V13 => self.has_version_13,
         }
     }
 

@@ -83,6 +83,7 @@ impl snapshot::Stored for Shard {
     type Version10 = (objects::StoredDigests, objects::StoredReplaced, Tier);
     type Version11 = (objects::StoredKeeps, Vec<Ordinal>);
     type Version12 = (StoredReceipts, Charges);
+    type Version13 = ();
 
     fn extensions(&self) -> (Option<&Durable>, Option<&Objects>) {
         let durable = if self.durable.enabled { Some(&self.durable) } else { None };
@@ -145,5 +146,13 @@ impl snapshot::Stored for Shard {
     fn extended_12(mut self, (receipts, charges): Self::Version12) -> Self {
         self.restore_receipts(receipts);
         Self { charges: charges.recounted(), has_version_12: true, ..self }
+    }
+
+    fn extension_13(&self) -> Option<()> {
+        self.has_version_13.then_some(())
+    }
+
+    fn extended_13(self, (): ()) -> Self {
+        Self { has_version_13: true, ..self }
     }
 }

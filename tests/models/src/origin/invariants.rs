@@ -14,6 +14,7 @@ pub(super) const OVERTAKEN: &str = "an earlier version is in the origin after th
 pub(super) const FOREIGN_DELETED: &str = "a stranger's blob was deleted";
 pub(super) const NOT_UPLOADED: &str = "an object is uploaded, but the origin lacks it and no stranger took it";
 pub(super) const UNPINNED: &str = "an object lost its pages before its upload or its hold ended";
+pub(super) const LAPSED: &str = "a hold ended an upload that was due";
 pub(super) const STALE_READ: &str = "a read returns a deleted object";
 pub(super) const FALSE_MISS: &str = "a read misses an object that is in the origin";
 pub(super) const STUCK: &str = "an object does not reach its final state after the faults end";
@@ -33,6 +34,7 @@ pub(super) fn violation(rules: &Scenario, state: &State) -> Option<&'static str>
         (store.has_deleted_foreign, FOREIGN_DELETED),
         (shard.record == Record::Uploaded && !is_stored && !state.is_robbed, NOT_UPLOADED),
         (needs_pages && !shard.has_pages, UNPINNED),
+        (shard.has_lapsed && !rules.expires_pending, LAPSED),
         (read_through(rules, state).any(is_deleted), STALE_READ),
         (shard.is_live() && is_stored && !shard.has_pages && read_through(rules, state).next().is_none(), FALSE_MISS),
     ];

@@ -12,6 +12,8 @@ pub(super) struct Scenario {
     pub(super) strangers: &'static [Blob],
     /// Objects may be manual, and their holds may end.
     pub(super) has_holds: bool,
+    /// A hold also ends a pending upload, as before state version 13.
+    pub(super) expires_pending: bool,
     /// Uploaded objects may be evicted, and a data node reads through to the origin.
     pub(super) has_reads: bool,
     /// The shard may return to a backup from just after the publish.
@@ -72,6 +74,7 @@ pub(super) enum Mutant {
     ExpiredAndConflictAreFinal,
     ExpiredReadSkipsOrigin,
     HoldCutsUpload,
+    HoldEndsPendingUpload,
     CommitUnpinsPages,
     CacheIgnoresRemovals,
     SharedRequestIgnoresRemovals,

@@ -35,6 +35,8 @@ pub(super) struct Shard {
     pub(super) record: Record,
     pub(super) has_pages: bool,
     pub(super) is_held: bool,
+    /// This life expired while its upload was due.
+    pub(super) has_lapsed: bool,
     /// An upload of this life has begun, so a delete needs a tombstone.
     has_begun: bool,
     pub(super) upload: Option<UploadId>,
@@ -62,7 +64,7 @@ impl Shard {
 
     pub(super) fn publish(&mut self, record: Record) -> Option<()> {
         require(self.record == Record::Absent)?;
-        *self = Self { life: self.life + 1, record, has_pages: true, is_held: true, ..*self };
+        *self = Self { life: self.life + 1, record, has_pages: true, is_held: true, has_lapsed: false, ..*self };
         Some(())
     }
 
@@ -117,15 +119,20 @@ impl Shard {
     pub(super) fn end_hold(&mut self, rules: &Scenario) -> Option<()> {
         require(self.is_held && self.successors == 0)?;
         self.is_held = false;
-        if self.record != Record::Uploading || rules.has(Mutant::HoldCutsUpload) {
-            self.expire();
-        }
+        self.has_pages &= !rules.has(Mutant::HoldCutsUpload);
+        self.expire(rules);
         Some(())
     }
 
-    fn expire(&mut self) {
-        self.has_pages &= self.is_held;
-        if !self.is_held && matches!(self.record, Record::Manual | Record::Pending) {
+    /// Frees the pages if the hold has ended and waits for no upload.
+    fn expire(&mut self, rules: &Scenario) {
+        let expires_pending = rules.expires_pending || rules.has(Mutant::HoldEndsPendingUpload);
+        if self.is_held || self.record == Record::Uploading || self.record == Record::Pending && !expires_pending {
+            return;
+        }
+        self.has_pages = false;
+        self.has_lapsed |= self.record == Record::Pending;
+        if matches!(self.record, Record::Manual | Record::Pending) {
             self.record = Record::Expired;
         }
     }
@@ -151,7 +158,7 @@ impl Shard {
         require(self.record == Record::Uploading)?;
         self.record = Record::Pending;
         self.has_begun &= !rules.has(Mutant::RetryForgetsThatUploadBegan);
-        self.expire();
+        self.expire(rules);
         self.take_over(rules);
         Some(())
     }
@@ -169,7 +176,7 @@ impl Shard {
         if is_ours && rules.has(Mutant::UploadedForgetsLeases) {
             self.forget_leases();
         }
-        self.expire();
+        self.expire(rules);
         if is_ours || !rules.has(Mutant::FailedReplacedUploadBlocks) {
             self.take_over(rules);
         }

@@ -3,7 +3,7 @@
 use super::{
     Life,
     invariants::{
-        FALSE_MISS, FOREIGN_DELETED, MIXED, NOT_UPLOADED, OVERTAKEN, RESURRECTED, STALE_READ, STUCK, UNPINNED,
+        FALSE_MISS, FOREIGN_DELETED, LAPSED, MIXED, NOT_UPLOADED, OVERTAKEN, RESURRECTED, STALE_READ, STUCK, UNPINNED,
     },
     leader::Step::*,
     scenario::{Backend, Mutant, Mutant::*, Scenario},
@@ -18,6 +18,7 @@ const AZURE: Scenario = Scenario {
     uploads: 2,
     strangers: &[],
     has_holds: false,
+    expires_pending: false,
     has_reads: false,
     has_restores: false,
     has_rechecks: false,
@@ -101,7 +102,15 @@ fn on_s3_a_stranger_who_puts_equal_bytes_during_a_delete_loses_them() {
 fn a_hold_waits_for_a_running_upload_and_a_late_commit_is_noticed() {
     let mutants =
         [(HoldCutsUpload, UNPINNED), (ExpiredAndConflictAreFinal, STUCK), (ExpiredReadSkipsOrigin, FALSE_MISS)];
-    verify(Scenario { has_holds: true, strangers: &[Blob::Foreign], ..AZURE }, &mutants);
+    verify(Scenario { has_holds: true, expires_pending: true, strangers: &[Blob::Foreign], ..AZURE }, &mutants);
+}
+
+#[test]
+fn a_due_upload_outlives_its_hold() {
+    verify(
+        Scenario { has_holds: true, lives: 1, strangers: &[Blob::Foreign], ..AZURE },
+        &[(HoldEndsPendingUpload, LAPSED)],
+    );
 }
 
 #[test]

@@ -7,7 +7,7 @@
 //! | *Overwritten stays overwritten* | the origin never gets a version after a later one; no later read returns it |
 //! | *Only deleted objects are removed* | Quarry removes neither a stranger's object nor a live one |
 //! | *States are true* | `uploaded` and `conflict` follow what the origin held |
-//! | *Pages are pinned* | an object keeps its pages until the origin has it, its hold ends, or it is deleted |
+//! | *Pages are pinned* | an object keeps its pages until the origin has it, its hold ends with no upload due, or it is deleted |
 
 use super::{OBJECTS, origin::Blob};
 use quarry_meta_state::{
@@ -154,7 +154,11 @@ impl Oracle {
                 findings.push(verdict.map(|()| manifest.state.name()));
             }
             if old.is_some_and(|old| old.has_pages) && !manifest.has_pages {
-                let may_go = life.landed || life.hold_end.is_some_and(|end| end <= after.log_time());
+                let was_due = old.is_some_and(|old| {
+                    matches!(old.state, UploadState::Pending | UploadState::Uploading | UploadState::Failed)
+                });
+                let has_lapsed = was_due && manifest.state == UploadState::Expired;
+                let may_go = life.landed || !has_lapsed && life.hold_end.is_some_and(|end| end <= after.log_time());
                 let verdict = require(may_go, || format!("Pages are pinned: {:?} has lost its pages", new.id));
                 findings.push(verdict.map(|()| "pages freed"));
             }

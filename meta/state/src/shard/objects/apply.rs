@@ -90,6 +90,11 @@ impl Shard {
                 self.keep_objects(&keeper, &names);
                 Ok(ObjectOutcome::Done)
             }
+            ObjectCommand::AllowUpload(objects) => {
+                self.enter_version_13();
+                objects.iter().for_each(|object| self.allow_upload(object));
+                Ok(ObjectOutcome::Done)
+            }
             ObjectCommand::Release(keeper) => {
                 self.enter_version_11();
                 self.release_objects(&keeper);
@@ -109,9 +114,9 @@ impl Shard {
     }
 
     pub(in crate::shard) fn next_object_deadline(&self) -> Option<LogTime> {
-        let Objects { sessions, table, requests, .. } = &self.objects;
+        let Objects { sessions, requests, .. } = &self.objects;
         let session = sessions.next_end().map(|it| it.end);
-        let hold = table.next_hold_end().map(|(end, _)| end);
+        let hold = self.next_object_hold_end().map(|(end, _)| end);
         [session, hold, requests.next_deadline(self.settings.outcome_kept)].into_iter().flatten().min()
     }
 

@@ -48,9 +48,10 @@ impl Shard {
         Violation::unless(self.are_keeps_valid(record), Invariant::DurableMeansDurable, invalid)?;
         let Some(manifest) = &record.manifest else { return Ok(()) };
         let needs_pages = record.awaits_upload() || manifest.state == UploadState::Never;
+        let stays = record.is_hold_suspended() || self.supports(Feature::DueUploadsStay) && record.is_upload_due();
         let are_pages_right = if manifest.has_pages {
             manifest.state != UploadState::Expired
-                && manifest.hold_end.is_none_or(|end| end > self.now || record.is_hold_suspended())
+                && manifest.hold_end.is_none_or(|end| end > self.now || stays)
                 && self.has_only_its_pages(record, manifest)
         } else {
             !needs_pages

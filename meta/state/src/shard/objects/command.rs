@@ -215,6 +215,9 @@ pub enum ObjectCommand {
     /// States that a keeper has ended, and removes it from a bounded number of objects. This is a command of state
     /// version 11, and raises the shard to it.
     Release(Keeper),
+    /// Changes the upload mode of objects from never to manual. Other objects are skipped. This is a command of state
+    /// version 13, and raises the shard to it.
+    AllowUpload(Vec<ObjectId>),
 }
 
 impl From<ObjectCommand> for ShardCommand {

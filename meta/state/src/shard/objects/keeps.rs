@@ -67,7 +67,12 @@ impl ObjectRecord {
         self.keeps.own.is_some() || !self.keeps.by.is_empty()
     }
 
-    /// Whether its hold cannot end now.
+    /// Whether it wants an upload, and is no marker that has given up. From state version 13, its hold waits for that.
+    pub(super) fn is_upload_due(&self) -> bool {
+        self.wants_upload() && (!self.is_marker() || self.keeps.own.is_some())
+    }
+
+    /// Whether its hold cannot end now, in any state version.
     pub(super) fn is_hold_suspended(&self) -> bool {
         self.state() == Some(UploadState::Uploading) || self.is_kept()
     }

@@ -59,7 +59,7 @@ pub struct Manifest {
     pub state: UploadState,
     /// Whether the catalog lists its pages. It lists all or none.
     pub has_pages: bool,
-    /// When its pages are freed. This is in the past only while it is uploading or kept, and `None` once they are gone.
+    /// When its pages are freed. This is in the past only while it is kept or its upload is due, and `None` once they are gone.
     pub hold_end: Option<LogTime>,
     /// Its ETag in the origin; empty until it is uploaded.
     pub etag: String,

@@ -29,8 +29,10 @@ pub(super) struct Table {
     records: Map<RecordKey, Arc<ObjectRecord>>,
     /// The records that have pages.
     owners: Map<PutId, Key>,
-    /// The ends of holds, except those that wait for an upload.
+    /// The ends of the holds that are not suspended, except those in `due_holds`.
     holds: Set<(LogTime, RecordKey)>,
+    /// The same for the objects whose upload is due. These holds end only before state version 13.
+    due_holds: Set<(LogTime, RecordKey)>,
     /// The records that list each keeper.
     pub(super) kept: Map<Keeper, Set<RecordKey>>,
     /// The objects that want an upload, by due time, without the markers.
@@ -76,8 +78,9 @@ impl Table {
         self.records.get(&(put.namespace, self.owners.get(put)?.clone()))
     }
 
-    pub(super) fn next_hold_end(&self) -> Option<(LogTime, &ObjectRecord)> {
-        self.holds.first().map(|(end, key)| (*end, &*self.records[key]))
+    pub(super) fn next_hold_end(&self, includes_due: bool) -> Option<(LogTime, &ObjectRecord)> {
+        let due = self.due_holds.first().filter(|_| includes_due);
+        self.holds.first().into_iter().chain(due).min().map(|(end, key)| (*end, &*self.records[key]))
     }
 
     pub(super) fn kept_by(&self, keeper: &Keeper) -> impl Iterator<Item = &ObjectRecord> {
@@ -144,7 +147,7 @@ impl Table {
         if let Some(end) = manifest.hold_end
             && !record.is_hold_suspended()
         {
-            toggle(&mut self.holds, timed(end), add);
+            toggle(if record.is_upload_due() { &mut self.due_holds } else { &mut self.holds }, timed(end), add);
         }
         if !manifest.has_pages {
             return;

@@ -1,25 +1,35 @@
 //! The states of an upload, and when an object loses its pages.
 //!
 //! ```text
+//! never ──────────────────────────────── allow ───────────> manual
 //! manual, failed, conflict with pages ── persist ─────────> pending
 //! pending, failed ────────────────────── begin ───────────> uploading
 //! pending, uploading, failed ─────────── end ─────────────> pending, failed, conflict or uploaded
 //! conflict, expired ──────────────────── a HEAD finds it ─> uploaded
-//! manual, pending, failed ────────────── the hold ends ───> expired
+//! manual ─────────────────────────────── the hold ends ───> expired
 //! uploaded ───────────────────────────── it has vanished ─> pending, or removed if it has no pages
 //! ```
 //! The end of a hold also frees the pages of an object that is uploaded or in conflict, and removes one that is never
-//! uploaded. It waits while the object or a version that it replaced is uploading, and while a marker keeps it.
-//! An object that hides an earlier version in the origin expires.
+//! uploaded. An object that hides an earlier version in the origin expires, and so does a marker that no retry can upload.
+//!
+//! A hold waits while the object's upload is due, and while a marker keeps it. Before state version 13, it waits for an
+//! upload only while that of the object, or of a version that it replaced, is in progress.
 
 use super::{Detail, LeaseId, ObjectId, ObjectRecord, ObjectRefusal, OriginRequest, UploadEnd};
-use crate::shard::Shard;
+use crate::{Feature, shard::Shard};
 use quarry_wire::{
     object::{ORIGIN_TOKEN_BYTES_MAX, UploadState},
     units::LogTime,
 };
 
 impl Shard {
+    pub(super) fn allow_upload(&mut self, id: &ObjectId) {
+        if let Ok(mut record) = self.edit(id, |it| it.state() == Some(UploadState::Never)) {
+            record.manifest_mut().state = UploadState::Manual;
+            self.store(record);
+        }
+    }
+
     pub(super) fn persist(&mut self, id: &ObjectId) {
         let Ok(mut record) = self.edit(id, |it| it.manifest.is_some()) else { return };
         let has_pages = record.has_pages();
@@ -139,10 +149,15 @@ impl Shard {
         }
     }
 
+    /// The first hold that can end. Keeps *Pinned until uploaded*.
+    pub(super) fn next_object_hold_end(&self) -> Option<(LogTime, &ObjectRecord)> {
+        self.objects.table.next_hold_end(!self.supports(Feature::DueUploadsStay))
+    }
+
     /// Frees the pages of the objects whose TTL has ended. One that is never uploaded leaves no record, unless the
     /// origin may have an earlier version, which would then be readable again.
     pub(super) fn end_object_holds(&mut self) {
-        while let Some((_, record)) = self.objects.table.next_hold_end().filter(|(end, _)| *end <= self.now) {
+        while let Some((_, record)) = self.next_object_hold_end().filter(|(end, _)| *end <= self.now) {
             assert!(!record.is_kept(), "the index of holds omits kept objects");
             let mut record = record.clone();
             if self.replaced(&record.id).is_some() {

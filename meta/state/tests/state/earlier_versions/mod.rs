@@ -1,4 +1,5 @@
-//! The only tests below the newest state version. No leader serves there, but stored logs and snapshots must open.
+//! The only tests below the newest state version. Stored logs and snapshots must open, and the baseline serves until
+//! `finish-upgrade`.
 
 mod replay;
 mod snapshots;
@@ -10,7 +11,7 @@ use crate::{
 use quarry_meta_state::{
     RequestId, Shard,
     directory::{DirectoryCommand, Policy},
-    shard::{Settings, objects::ObjectCommand},
+    shard::{Settings, ShardCommand, objects::ObjectCommand},
 };
 use quarry_wire::{grant::Class, ids::ShardId, object::ObjectPolicy, units::LogTime};
 
@@ -26,6 +27,12 @@ fn oldest_with(nodes: u64, policy: Policy) -> Bench {
 fn store_of_version_8() -> Store {
     let mut store = Store::before_objects(oldest_with(0, POLICY), POLICY);
     store.run(ObjectCommand::Enable { namespace: SPACE }).unwrap();
+    store
+}
+
+fn store_of_version_12() -> Store {
+    let mut store = store_of_version_8();
+    store.apply(ShardCommand::EnableVersion12);
     store
 }
 

@@ -1,13 +1,13 @@
 //! An entry has the outcome that it had in the version of its time. Otherwise replicas with different snapshots diverge.
 
-use super::{create, oldest, oldest_with, store_of_version_8};
+use super::{create, oldest, oldest_with, store_of_version_8, store_of_version_12};
 use crate::{
     bench::{REGION_BYTES, SLOT, SPACE, cases},
     cold::{assert_free_in, filled},
     directory::Bench as DirectoryBench,
     metadata::left_by_eviction,
     objects::{
-        fixture::id,
+        fixture::{failed, found, id, pending, uploaded},
         keeps::HOLD,
         random,
         replaced::{busy_key, due},
@@ -27,7 +27,7 @@ use quarry_wire::{
     grant::Class,
     ids::NamespaceId,
     limits::{LOOKUP_MEMORY_PERCENT, OLD_PINS_PER_OWNER_MAX, OLD_PINS_PER_SHARD_MAX, QUARANTINE},
-    object::{ObjectPolicy, UploadMode::Auto, UploadState},
+    object::{ObjectPolicy, OriginKind::Azure, UploadMode::Auto, UploadState},
     units::{LogTime, millis},
 };
 use std::time::Duration;
@@ -171,6 +171,67 @@ fn before_version_12_the_pins_of_all_namespaces_have_one_limit() {
     pin_runs::pin(&mut bench, 1, &places, &[]);
     let left = REGION_BYTES / 100 * LOOKUP_MEMORY_PERCENT - 23 * 8 * u64::from(SLOT);
     assert_eq!([SPACE, NamespaceId(2)].map(|namespace| bench.shard.pin_share(namespace).left_bytes()), [left; 2]);
+}
+
+#[test]
+fn a_due_upload_expires_until_version_13() {
+    let mut store = store_of_version_12();
+    let [waiting, refused] = ["pending", "failed"].map(|name| store.put(name, 1, Auto, Some(HOLD)));
+    store.end(&refused, failed(60_000)).unwrap();
+    store.wait(HOLD);
+    assert!(store.record(&refused).detail.as_str().ends_with("403"));
+    let late = store.put("late", 1, Auto, Some(HOLD));
+    assert_eq!(store.shard.encode()[4], 12);
+    store.apply(ShardCommand::EnableVersion13);
+    store.wait(HOLD);
+    let states = [&waiting, &refused, &late].map(|it| store.state(it));
+    assert_eq!(states, [UploadState::Expired, UploadState::Expired, UploadState::Pending]);
+    assert_eq!(store.shard.encode()[4], 13);
+}
+
+#[test]
+fn before_version_13_a_hold_that_ends_during_an_upload_waits_only_for_that_attempt() {
+    for (end, state) in [(found(), UploadState::Uploaded), (pending(1), UploadState::Expired)] {
+        let mut store = store_of_version_12();
+        let id = store.put("model", 1, Auto, Some(5_000));
+        store.begin(&id, "u1").unwrap();
+        store.wait(3_600_000);
+        assert_eq!((store.state(&id), store.pages(), store.shard.next_deadline()), (UploadState::Uploading, 1, None));
+        store.end(&id, end).unwrap();
+        assert_eq!((store.state(&id), store.pages()), (state, 0));
+    }
+}
+
+#[test]
+fn before_version_13_an_expired_object_is_watched_until_its_commit_has_landed_or_cannot_land() {
+    for lands in [true, false] {
+        let mut store = store_of_version_12();
+        let id = store.put("model", 1, Auto, Some(5_000));
+        store.begin(&id, "u1").unwrap();
+        store.lease_commit(&id, 60_000).unwrap();
+        store.end(&id, pending(10_000)).unwrap();
+        store.wait(5_000);
+        assert!(store.record(&id).needs_abort());
+        store.head(&id, Azure, 5_000, None);
+        assert_eq!(store.record(&id).due_at, Some(LogTime(store.at + 60_000)));
+        store.head(&id, Azure, 1_860_000, if lands { Some(uploaded(&id)) } else { None });
+        assert_eq!(store.state(&id), if lands { UploadState::Uploaded } else { UploadState::Expired });
+        assert_eq!(store.shard.due_checks(SPACE).count(), 0);
+        store.remove(&id);
+        assert_eq!(store.exists(&id), lands, "only an object that the origin may hold leaves a tombstone");
+    }
+}
+
+#[test]
+fn before_version_13_a_hold_does_not_end_while_its_object_waits_for_a_replaced_upload() {
+    let mut store = store_of_version_12();
+    let [replaced, newest] = busy_key(&mut store, Some(5_000));
+    store.wait(600_000);
+    store.end(&replaced, found()).unwrap();
+    store.wait(59_000);
+    assert_eq!((store.state(&newest), store.pages()), (UploadState::Pending, 1));
+    store.wait(1_000);
+    assert_eq!(store.state(&newest), UploadState::Expired);
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use super::{create, oldest, oldest_with, store_of_version_8};
 use crate::{
-    bench::{SPACE, entry},
+    bench::{Bench, GEN, SPACE, entry},
     directory::Bench as DirectoryBench,
     durable::fixture::{BULK, Cluster, page},
     objects::fixture::{LENGTH, POLICY, Store, failed, found, id, terms},
@@ -12,14 +12,14 @@ use quarry_meta_state::{
     Directory, RequestId, SNAPSHOT_SINCE, Shard, StateVersion,
     directory::{DirectoryCommand, DirectoryOutcome, Policy, namespaces::NamespaceRefusal},
     shard::{
-        ColdVictim, Mode, ShardCommand, Version9Command,
+        ColdVictim, Mode, Settings, ShardCommand, Version9Command,
         durable::{DurableCommand, Terms},
         objects::{ObjectCommand, OriginRequest},
     },
 };
 use quarry_wire::{
     grant::Class,
-    ids::{NamespaceId, SlotIndex},
+    ids::{NamespaceId, ShardId, SlotIndex},
     limits::HOLD_MAX,
     object::{
         ObjectPolicy,
@@ -127,6 +127,14 @@ fn the_bytes_of_a_known_state_of_version_8_never_change() {
     assert!((0..bytes.len()).all(|kept| Shard::decode(&bytes[..kept]).is_err()));
     // A different hash means that the snapshot format changed, which requires a new state version.
     assert_eq!(hex::encode(store.shard.hash()), "d1d6a51f4bb6b45ffdd4aee947d0a775569a1356bf4e36bfc2cdc63a0dd5e2c4");
+}
+
+#[test]
+fn the_bytes_of_a_known_state_of_version_12_never_change() {
+    let mut shard = Shard::new(ShardId(1), Settings::new(GEN, 1));
+    shard.apply(LogTime(0), ShardCommand::EnableVersion12);
+    let bench = populate(Bench::on(shard, 3, Policy { least: 1, ..Policy::new(Class::Cache, 3) }));
+    assert_eq!(hex::encode(bench.shard.hash()), "18ef73b67a3561bbe9847e562b6bddd9b603656d0fbac0ef8a76151f8c3321ab");
 }
 
 #[test]

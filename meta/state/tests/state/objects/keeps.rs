@@ -45,7 +45,7 @@ impl Store {
 #[test]
 fn a_part_outlives_its_hold_until_its_last_keeper_is_released_also_through_a_restore() {
     let mut store = Store::new();
-    let [part, other] = ["part", "other"].map(|name| store.put(name, 1, Auto, Some(HOLD)));
+    let [part, other] = ["part", "other"].map(|name| store.put(name, 1, Manual, Some(HOLD)));
     let markers = ["first", "second"].map(|name| store.put_marker(name, Auto));
     let keepers = markers.each_ref().map(|marker| store.keep(marker, &part));
     store.keep(&markers[0], &id("other", 2));
@@ -58,7 +58,7 @@ fn a_part_outlives_its_hold_until_its_last_keeper_is_released_also_through_a_res
     assert!(store.shard.keepers().eq(&keepers));
     for keeper in keepers {
         assert_eq!(store.shard.keeper_of(&keeper.marker).as_ref(), Some(&keeper));
-        assert_eq!(store.state(&part), UploadState::Pending);
+        assert_eq!(store.state(&part), UploadState::Manual);
         store.run(ObjectCommand::Release(keeper)).unwrap();
     }
     assert_eq!((store.state(&part), store.shard.keepers().count()), (UploadState::Expired, 0));

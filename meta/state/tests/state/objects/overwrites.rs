@@ -197,7 +197,7 @@ fn only_a_put_that_uploads_at_once_takes_over_a_tombstone() {
 
 #[test]
 fn a_successor_that_is_not_uploaded_expires_and_still_hides_the_earlier_version() {
-    for upload in [Auto, Manual, Never] {
+    for upload in [Manual, Never] {
         let mut store = Store::new();
         let old = store.put_uploaded(1);
         let new = store.overwrite(2, upload, Some(100));

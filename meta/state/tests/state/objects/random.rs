@@ -105,6 +105,9 @@ impl History {
             5 => _ = self.store.publish(&id, LENGTH),
             6 => _ = self.store.run(ObjectCommand::Renew(id)),
             7 => _ = self.store.run(ObjectCommand::Abort(id)),
+            8 if self.store.shard.has_entered(StateVersion::V13) && self.roll(3) == 0 => {
+                _ = self.store.run(ObjectCommand::AllowUpload(vec![id]));
+            }
             8 => self.store.persist(&id),
             9 => self.store.evict(&id),
             10 => _ = self.store.remove(&id),

@@ -89,18 +89,6 @@ fn a_manual_put_and_a_restore_cancel_the_replaced_upload() {
 }
 
 #[test]
-fn a_hold_does_not_end_while_its_object_waits_for_a_replaced_upload() {
-    let mut store = Store::new();
-    let [replaced, newest] = busy_key(&mut store, Some(5_000));
-    store.wait(600_000);
-    store.end(&replaced, found()).unwrap();
-    store.wait(59_000);
-    assert_eq!((store.state(&newest), store.pages()), (UploadState::Pending, 1));
-    store.wait(1_000);
-    assert_eq!(store.state(&newest), UploadState::Expired);
-}
-
-#[test]
 fn a_late_open_cannot_take_the_pages_of_a_replaced_version() {
     let mut store = Store::new();
     let [replaced, _] = busy_key(&mut store, None);

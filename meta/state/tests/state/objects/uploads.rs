@@ -143,46 +143,46 @@ fn the_end_of_a_hold_is_explicit_in_every_state() {
     store.wait(4_999);
     assert_eq!((store.pages(), store.shard.next_deadline()), (6, Some(LogTime(store.at + 1))));
     store.wait(1);
-    assert_eq!([&waiting, &refused, &manual].map(|id| store.state(id)), [UploadState::Expired; 3]);
+    let states = [&waiting, &refused, &manual].map(|id| store.state(id));
+    assert_eq!(states, [UploadState::Pending, UploadState::Failed, UploadState::Expired]);
     assert_eq!((store.state(&clashing), store.state(&done)), (UploadState::Conflict, UploadState::Uploaded));
     assert!(!store.exists(&never) && store.shard.removals() > removals);
-    assert!(store.record(&refused).detail.as_str().ends_with("403"));
     let totals = store.shard.object_totals();
     let expired = totals.states[&UploadState::Expired];
-    assert_eq!((totals.expiries, expired.objects, expired.bytes, store.pages()), (3, 3, 3 * LENGTH, 0));
+    assert_eq!((totals.expiries, expired.objects, expired.bytes, store.pages()), (1, 1, LENGTH, 2));
 }
 
 #[test]
-fn a_hold_that_ends_during_an_upload_waits_for_that_attempt() {
-    for (end, state) in [(found(), UploadState::Uploaded), (pending(1), UploadState::Expired)] {
-        let mut store = Store::new();
-        let id = store.put("model", 1, Auto, Some(5_000));
+fn a_due_upload_outlives_its_hold_through_failures_and_a_restore() {
+    let mut store = Store::new();
+    let id = store.put("model", 1, Auto, Some(5_000));
+    for end in [pending(1), failed(1)] {
         store.begin(&id, "u1").unwrap();
         store.wait(3_600_000);
-        assert_eq!((store.state(&id), store.pages(), store.shard.next_deadline()), (UploadState::Uploading, 1, None));
         store.end(&id, end).unwrap();
-        assert_eq!((store.state(&id), store.pages()), (state, 0));
+        store.restore(store.shard.clone());
+        store.wait(3_600_000);
+        assert_eq!((store.pages(), store.shard.next_deadline()), (1, None));
     }
+    store.end(&id, found()).unwrap();
+    assert_eq!((store.state(&id), store.pages()), (UploadState::Uploaded, 0));
 }
 
 #[test]
-fn an_expired_object_is_watched_until_its_commit_has_landed_or_cannot_land() {
-    for lands in [true, false] {
-        let mut store = Store::new();
-        let id = store.put("model", 1, Auto, Some(5_000));
-        store.begin(&id, "u1").unwrap();
-        store.lease_commit(&id, 60_000).unwrap();
-        store.end(&id, pending(10_000)).unwrap();
-        store.wait(5_000);
-        assert!(store.record(&id).needs_abort());
-        store.head(&id, Azure, 5_000, None);
-        assert_eq!(store.record(&id).due_at, Some(LogTime(store.at + 60_000)));
-        store.head(&id, Azure, 1_860_000, if lands { Some(uploaded(&id)) } else { None });
-        assert_eq!(store.state(&id), if lands { UploadState::Uploaded } else { UploadState::Expired });
-        assert_eq!(store.shard.due_checks(SPACE).count(), 0);
-        store.remove(&id);
-        assert_eq!(store.exists(&id), lands, "only an object that the origin may hold leaves a tombstone");
-    }
+fn an_object_with_mode_never_is_persisted_only_after_its_mode_has_changed() {
+    let mut store = Store::new();
+    let [never, done] = [("never", Never), ("uploaded", Auto)].map(|(name, mode)| store.put(name, 1, mode, None));
+    store.end(&done, found()).unwrap();
+    store.persist(&never);
+    store.run(ObjectCommand::AllowUpload(vec![id("never", 2), done.clone()])).unwrap();
+    assert_eq!([&never, &done].map(|id| store.state(id)), [UploadState::Never, UploadState::Uploaded]);
+    assert_eq!(store.unuploaded(), [0; 3]);
+
+    store.run(ObjectCommand::AllowUpload(vec![never.clone()])).unwrap();
+    assert_eq!(store.state(&never), UploadState::Manual);
+    assert_ne!(store.unuploaded(), [0; 3]);
+    store.persist(&never);
+    assert_eq!(names(store.shard.due_uploads(SPACE)), ["never"]);
 }
 
 #[test]

@@ -12,8 +12,7 @@ const REWIND_HELP: &str = "\
 Stop the trainer first. The step must be complete and the origin must answer, or nothing is deleted. Milestones are
 deleted too.";
 const PERSIST_HELP: &str = "\
-A step that persist_every skipped is copied twice within the cluster, which needs room for one more checkpoint. It then
-is a milestone. Any other step is only uploaded, and a later prune may delete it.";
+A step that persist_every skipped becomes a milestone. Any other step is only uploaded, and a later prune may delete it.";
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum CheckpointCommand {

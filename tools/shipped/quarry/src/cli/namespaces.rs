@@ -79,7 +79,7 @@ pub(crate) struct SetArgs {
     /// Objects: when later puts are uploaded.
     #[arg(long, group = "settings", value_enum, value_name = "MODE")]
     pub(crate) upload: Option<UploadArg>,
-    /// Objects: free the pages of later puts after this time, uploaded or not; at most 30d.
+    /// Objects: free the pages of later puts after this time, unless an upload is due; at most 30d.
     #[arg(long = "ttl", group = "settings", value_name = "SPAN|none", value_parser = limit(hold))]
     pub(crate) hold: Option<OrNone<Duration>>,
     /// Objects: the most that one data node uploads, such as 100MiB/s; at least 64KiB/s.

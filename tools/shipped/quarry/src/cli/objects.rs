@@ -55,7 +55,7 @@ pub(crate) struct PolicyArgs {
     /// Objects: when they are uploaded [default: auto; never without an origin]
     #[arg(long, value_enum, value_name = "MODE")]
     pub(crate) upload: Option<UploadArg>,
-    /// Objects: free each one's pages after this time, uploaded or not; at most 30d.
+    /// Objects: free each one's pages after this time, unless its upload is due; at most 30d.
     #[arg(long = "ttl", value_name = "SPAN", value_parser = hold)]
     pub(crate) hold: Option<Duration>,
     /// Objects: the most that one data node uploads, such as 100MiB/s; at least 64KiB/s.
@@ -183,7 +183,7 @@ pub(crate) struct TransferArgs {
     /// Journaled copies of each object, instead of the namespace's number.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=3))]
     pub(crate) copies: Option<u8>,
-    /// Free each object's pages after this time, uploaded or not; at most 30d.
+    /// Free each object's pages after this time, unless its upload is due; at most 30d.
     #[arg(long = "ttl", value_name = "SPAN", value_parser = hold)]
     pub(crate) hold: Option<Duration>,
     #[command(flatten)]
