@@ -596,7 +596,7 @@ def test_a_touch_in_lmcache_reaches_the_cluster(start: Start) -> None:
     assert server.store(chunks)
 
     def lookups() -> int:
-        return server.adapter._client.stats().connection.calls["Lookup"]
+        return server.adapter._client.stats().connection.calls.get("LookupShards", 0)
 
     before = lookups()
     server.manager.touch_cached_keys(chunks.keys)

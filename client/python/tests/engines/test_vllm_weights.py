@@ -186,7 +186,7 @@ def test_a_replica_that_started_with_the_new_weights_shares_once_it_is_updated_t
         restarted = start(path=write_model(tmp_path / "checkpoint", b"new"))
     for engine in (updated, restarted):
         engine.core.collective_rpc(declare if declare == "reload_weights" else "a_method_of_an_extension")
-        engine.write(1)
+        engine.core.model_executor.models[0].weight.fill_(1)
         if declare == "a version":
             engine.core.set_weight_version("1")
     assert [updated.run(), restarted.run()] == [0, HIT]
