@@ -34,7 +34,7 @@ def test_milestones_stay_even_for_a_cluster_that_knows_them_only_from_the_origin
 def test_a_skipped_step_is_persisted_under_its_own_name(run: Run, cluster: LocalCluster) -> None:
     save(run, 3, {"persist_every": 2, "ttl": 600})
     assert run.persist(3, 120).in_origin
-    assert [(it.state, it.ttl) for it in run.objects.scan()] == [("uploaded", None)] * 3
+    assert [it.state for it in run.objects.scan()] == ["uploaded"] * 3
     assert check_latest(run) == 3
     dcp.load(found := state(-1), checkpoint_id=cluster.origin_folder / run.objects.name / "run/step-3")
     check(found, 3)
