@@ -2,13 +2,12 @@
 
 Fsspec decides the targets. This module adds the folders that it would skip, and refuses pairs that would lose bytes.
 
-A marker here is a checkpoint's `.metadata`, which must be written after the files beside it. To learn the targets, each
-`plan_*` runs fsspec's own method on a `_Recorder`, which transfers nothing.
+The native `Rules` order the markers, such as a checkpoint's `.metadata`, as for the commands. To learn the targets,
+each `plan_*` runs fsspec's own method on a `_Recorder`, which transfers nothing.
 """
 
 import errno
 import os
-from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Iterable
 from glob import has_magic
 from typing import Any, Literal, NamedTuple, TypeAlias
@@ -18,7 +17,7 @@ from fsspec.asyn import AsyncFileSystem
 from fsspec.implementations.local import LocalFileSystem
 
 from .._native import Objects, Rules
-from ._names import DRAFT, WAITING, is_marker, step_of
+from ._names import DRAFT, WAITING, is_marker
 from ._rules import warn
 
 Order: TypeAlias = Literal["markers last", "any"]
@@ -40,28 +39,22 @@ class Plan:
         self.pairs = pairs
         self.folders = sorted(folders)
         self.targets = dict(pairs)
-        self._sorted_targets = sorted(target for _, target in pairs)
+        planned = Rules.plan_copies([target for _, target in pairs])
+        self.markers = [pairs[marker] for marker, _ in planned]
+        self.parts = {pairs[marker].target: {pairs[part].target for part in parts} for marker, parts in planned}
         # A call that transfers one file, or no marker, may be one of many that together copy a checkpoint.
-        is_whole = len(pairs) + len(self.folders) > 1 and any(map(is_marker, self._sorted_targets))
+        is_whole = len(pairs) + len(self.folders) > 1 and any(map(is_marker, self.parts))
         self.order: Order = "markers last" if is_whole else "any"
 
     def keys_beside(self, marker: str) -> list[str]:
-        """Returns the keys of the files that this call writes beside `marker`, without markers and their drafts.
+        """Returns the keys of the files that this call writes beside `marker`, without drafts of markers.
 
         They become the parts of a marker that does not name any itself.
         """
-        prefix = Rules.parts_prefix(marker)
-        if not prefix or not Rules.is_marker_by_name(marker.partition("/")[2]):
+        if not Rules.is_marker_by_name(marker.partition("/")[2]):
             return []
-        keys = []
-        for index in range(bisect_left(self._sorted_targets, prefix), len(self._sorted_targets)):
-            path = self._sorted_targets[index]
-            if not path.startswith(prefix):
-                break
-            name = path.rpartition("/")[2]
-            if not is_marker(name) and not DRAFT.fullmatch(name) and name != WAITING:
-                keys.append(path.partition("/")[2])
-        return keys
+        names = {path.partition("/")[2]: path.rpartition("/")[2] for path in self.parts.get(marker, ())}
+        return [key for key, name in names.items() if not DRAFT.fullmatch(name) and name != WAITING]
 
 
 async def plan_copy(fs: AsyncFileSystem, source: Any, target: Any, recursive: bool, maxdepth: int | None) -> Plan:
@@ -116,13 +109,6 @@ async def plan_put(fs: AsyncFileSystem, source: Any, target: Any, recursive: boo
         elif not recursive and os.path.isdir(path) and os.listdir(path):
             warn_of_folder(path)
     return plan
-
-
-def transfer_order(pairs: list[Pair]) -> tuple[list[Pair], list[Pair]]:
-    """Returns the plain files, which go first, and the markers in the order of their steps."""
-    files = [pair for pair in pairs if not is_marker(pair.target)]
-    markers = [pair for pair in pairs if is_marker(pair.target)]
-    return files, sorted(markers, key=lambda pair: step_of(pair.target.rpartition("/")[0]) or 0)
 
 
 def warn_of_folder(path: object) -> None:

@@ -14,7 +14,7 @@ use futures::FutureExt as _;
 use pyo3::prelude::*;
 use quarry_client::{
     Checkpoint, Metadata, ObjectError,
-    rules::{self, FoundPart, ObjectLocation, RequiredPart, UploadWait},
+    rules::{self, FoundPart, MarkerPlan, ObjectLocation, RequiredPart, UploadWait},
 };
 use std::{
     collections::BTreeMap,
@@ -57,8 +57,6 @@ impl Rules {
     #[classattr]
     const PART_SUFFIX: &'static str = rules::PART_SUFFIX;
     #[classattr]
-    const COMMIT_FILE: &'static str = rules::COMMIT_FILE;
-    #[classattr]
     const REMOVAL_TIMEOUT: f64 = rules::REMOVAL_TIMEOUT.as_secs_f64();
     #[classattr]
     const NAMED_MAX: u32 = quarry_client::NAMED_MAX;
@@ -89,14 +87,18 @@ impl Rules {
     }
 
     #[staticmethod]
+    fn with_files_renamed(py: Python<'_>, pickle: &[u8], names: BTreeMap<String, String>) -> Option<Vec<u8>> {
+        py.detach(|| rules::with_files_renamed(pickle, &names))
+    }
+
+    #[staticmethod]
     fn with_save_time(metadata: BTreeMap<String, String>, saved: SystemTime) -> PyResult<BTreeMap<String, String>> {
         Ok(rules::with_save_time(Metadata::new(metadata).map_err(Exception::invalid)?, saved).into())
     }
 
     #[staticmethod]
     fn missing_marks(metadata: BTreeMap<String, String>, names: Vec<PathBuf>) -> PyResult<Vec<String>> {
-        let names: Vec<String> = names.into_iter().map(|name| name.to_string_lossy().into_owned()).collect();
-        Ok(rules::missing_marks(&Metadata::new(metadata).map_err(Exception::invalid)?, &names))
+        Ok(rules::missing_marks(&Metadata::new(metadata).map_err(Exception::invalid)?, &texts(&names)))
     }
 
     #[staticmethod]
@@ -111,14 +113,27 @@ impl Rules {
     }
 
     #[staticmethod]
-    fn find_hidden_part(objects: &Objects, marker: String) -> PyResult<Call> {
+    fn find_replaced_part(objects: &Objects, marker: String) -> PyResult<Call> {
         let objects = objects.handle.get()?.clone();
-        Call::new(None, async move { Ok(rules::find_hidden_part(&objects, &marker).await?) }.boxed())
+        Call::new(None, async move { Ok(rules::find_replaced_part(&objects, &marker).await?) }.boxed())
     }
 
     #[staticmethod]
     fn marker_ttl(left: f64) -> Option<f64> {
         Some(rules::marker_ttl(Duration::try_from_secs_f64(left).ok()?)?.as_secs_f64())
+    }
+
+    /// The indices of the markers in the order of their copies, each with those of its parts.
+    #[staticmethod]
+    fn plan_copies(targets: Vec<PathBuf>) -> Vec<(usize, Vec<usize>)> {
+        let targets = texts(&targets);
+        let plan = MarkerPlan::by_names(&targets);
+        plan.markers_by_step(&targets).into_iter().map(|marker| (marker, plan.parts(marker).to_vec())).collect()
+    }
+
+    #[staticmethod]
+    fn delete_rounds(paths: Vec<PathBuf>) -> Vec<Vec<usize>> {
+        MarkerPlan::by_names(&texts(&paths)).delete_rounds(paths.len())
     }
 
     /// Why the copies would lose bytes, if they would. Each has the name of its source, its source and its target.
@@ -170,18 +185,18 @@ impl Rules {
         Call::new(None, wait.boxed())
     }
 
-    /// Returns whether the keys may be deleted, and a warning. If they must stay, the warning is the reason.
+    /// Returns the reason if the keys must stay.
     #[staticmethod]
     fn before_removal(objects: &Objects, targets: Vec<String>, keys: Vec<String>, timeout: f64) -> PyResult<Call> {
         let uploads = upload_wait(objects, timeout)?;
-        let wait = async move {
-            Ok(match uploads.before_removal(&targets, &keys).await {
-                Ok(warning) => (true, warning),
-                Err(error) => (false, Some(error.to_string())),
-            })
-        };
+        let wait =
+            async move { Ok(uploads.before_removal(&targets, &keys).await.err().map(|error| error.to_string())) };
         Call::new(None, wait.boxed())
     }
+}
+
+fn texts(paths: &[PathBuf]) -> Vec<String> {
+    paths.iter().map(|path| path.to_string_lossy().into_owned()).collect()
 }
 
 fn upload_wait(objects: &Objects, timeout: f64) -> PyResult<UploadWait> {

@@ -129,3 +129,23 @@ def test_a_copy_keeps_the_marker_and_refuses_a_broken_checkpoint(
                 transfer(f"{root}/{source}", f"{target}{source}", recursive=True)
     assert [key for key in mutable.list() if key.endswith(".metadata")] == ["1/.metadata", "3/.metadata"]
     assert list(tmp_path.rglob(".metadata")) == []
+
+
+def test_a_download_over_a_checkpoint_never_leaves_a_marker_beside_two_saves(
+    fs: AbstractFileSystem, once: Objects, tmp_path: Path
+) -> None:
+    for text in "abc":
+        write(fs, f"{once.name}/{text}", text, *NAMES)
+    once.delete(f"c/{SHARDS[1]}")
+    fs.get(f"{once.name}/a/", f"{tmp_path}/", recursive=True)
+    with pytest.raises(FileNotFoundError, match="missing shard"):
+        fs.get(f"{once.name}/c/", f"{tmp_path}/", recursive=True)
+    assert {it.name: it.read_bytes() for it in tmp_path.iterdir()} == files("a")
+
+    (tmp_path / SHARDS[1]).unlink()
+    (tmp_path / SHARDS[1]).mkdir()
+    for text, has_marker in (("a", True), ("b", False)):
+        with pytest.raises(IsADirectoryError):
+            fs.get(f"{once.name}/{text}/", f"{tmp_path}/", recursive=True, batch_size=1)
+        assert (tmp_path / SHARDS[0]).read_bytes() == files(text)[SHARDS[0]]
+        assert (tmp_path / ".metadata").exists() == has_marker

@@ -15,7 +15,7 @@ from ...errors import InvalidArgumentError
 from .. import _rules
 from .._callers import Caller, check_caller, is_torchtitan
 from .._entry import Entry
-from .._plan import Pair, Plan, transfer_order
+from .._plan import Pair, Plan
 
 T = TypeVar("T")
 
@@ -129,12 +129,11 @@ class Base(AsyncFileSystem):
             raise
 
     async def _markers_last(
-        self, transfer: Callable[[Pair], Awaitable[object]], pairs: list[Pair], at_once: int | None = None
+        self, transfer: Callable[[Pair], Awaitable[object]], plan: Plan, at_once: int | None = None
     ) -> None:
-        files, markers = transfer_order(pairs)
-        await self._each(transfer, files, at_once)
-        # One by one, since a run takes the last save for its newest.
-        await self._each(transfer, markers, 1)
+        # All files go first, because a marker's list may name some outside its folder.
+        await self._each(transfer, [pair for pair in plan.pairs if pair.target not in plan.parts], at_once)
+        await self._each(transfer, plan.markers, 1)
 
     async def _watch_targets(self, plan: Plan) -> list[RunWatch]:
         """Examines the runs in which `plan` may replace files."""

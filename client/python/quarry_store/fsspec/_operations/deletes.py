@@ -1,12 +1,13 @@
 """Deletes objects and folders, in the cluster and in the origin.
 
 A checkpoint's marker (`.metadata`) goes before its shards (`.distcp`), so that no partial checkpoint looks complete.
-`_rules` decides which uploads a delete waits for. A delete is "pending" while the origin may still have the object.
+The native `Rules` decide that order, and which uploads a delete waits for. A delete is "pending" while the origin may
+still have the object.
 """
 
 import errno
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from contextlib import suppress
 from glob import has_magic
 from typing import Any
@@ -14,17 +15,19 @@ from typing import Any
 from fsspec.asyn import sync
 
 from ..._core.calls import complete_async
+from ..._native import Rules
 from ..._object_stat import ObjectStat
 from .. import _checkpoints, _outage, _rules
 from .._callers import overwrites_by_rm
 from .._entry import Entry
-from .._names import covered_prefix, is_shard
+from .._names import is_marker, is_shard
 from .._plan import folders_above
 from .base import Base
 
 
 class Deletes(Base):
     def rm(self, path: Any, recursive: bool = False, maxdepth: int | None = None, **_: Any) -> None:
+        """Deletes in the cluster and in the origin. A namespace itself stays."""
         # The coroutine runs on another thread, whose stack lacks the caller.
         sync(self.loop, self._rm, path, recursive, maxdepth, _overwrites=overwrites_by_rm())
 
@@ -113,17 +116,20 @@ class Deletes(Base):
         async def release(shard: str) -> None:
             await complete_async(_checkpoints.release_shards(await locate(shard)))
 
-        # While the origin still has a marker, deleting its parts would leave a checkpoint that only looks complete.
-        await self._each(delete, [path for path in paths if covered_prefix(path)])
-        others = [path for path in paths if not covered_prefix(path)]
-        if marker := _first_covering(_pending(results), others):
-            raise _checkpoints.pending_error(marker)
+        pending: list[str] = []
+        for indices in Rules.delete_rounds(paths):
+            # While the origin still has a marker, deleting its parts would leave a checkpoint that only looks complete.
+            if pending:
+                raise _checkpoints.pending_error(min(pending))
+            due = [paths[index] for index in indices]
+            # Even a marker without parts beside it goes first, because its list may name files in other folders.
+            await self._each(delete, filter(is_marker, due))
+            # One shard per folder suffices to check that the folder's marker is gone.
+            await self._each(release, {self._parent(path): path for path in due if is_shard(path)}.values())
+            await self._each(delete, [path for path in due if not is_marker(path)])
+            pending = [path for path in due if results[path] == "pending"]
 
-        # One shard per folder suffices to check that the folder's marker is gone.
-        await self._each(release, {self._parent(path): path for path in paths if is_shard(path)}.values())
-        await self._each(delete, others)
-
-        if pending := _pending(results):
+        if pending:
             message = f"the cluster is still removing {len(pending)} objects from the origin, such as {min(pending)}"
             _rules.warn(message)
         return [path for path, result in results.items() if result is None]
@@ -137,16 +143,3 @@ class Deletes(Base):
 
 def needs_recursive(action: str, path: object) -> IsADirectoryError:
     return IsADirectoryError(errno.EISDIR, f"{action} a folder needs recursive=True", path)
-
-
-def _pending(results: Mapping[str, str | None]) -> list[str]:
-    return [path for path, result in results.items() if result == "pending"]
-
-
-def _first_covering(markers: list[str], paths: list[str]) -> str | None:
-    """Returns the first of `markers` that one of `paths` must outlast."""
-    for marker in markers:
-        prefix = covered_prefix(marker)
-        if prefix and any(path.startswith(prefix) for path in paths):
-            return marker
-    return None

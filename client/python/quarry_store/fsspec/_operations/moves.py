@@ -48,7 +48,7 @@ class Moves(Deletes):
                     _rules.warn(f"{pair.source} is not copied, because it has vanished")
 
         watches = await self._watch_targets(plan)
-        await self._markers_last(copy, plan.pairs)
+        await self._markers_last(copy, plan)
         await complete_async(_rules.warn_after_copy(watches))
 
     async def _cp_file(self, path1: str, path2: str, *, plan: Plan | None = None, **options: Any) -> ObjectStat | None:
@@ -131,7 +131,7 @@ class Moves(Deletes):
 
         source_watches = await complete_async(_rules.watch(await self._entries(source for source, _ in plan.pairs)))
         target_watches = await self._watch_targets(plan)
-        await self._markers_last(copy, plan.pairs)
+        await self._markers_last(copy, plan)
 
         # A source may be the only version in the origin until its copy is uploaded.
         await self._each(secure, [pair for pair in plan.pairs if pair.source in copied])

@@ -5,9 +5,10 @@ All bytes that a call returns of one object are of one version. `_ranges` decide
 """
 
 import asyncio
+import filecmp
 import os
 import uuid
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -90,6 +91,14 @@ class Reads(Base):
         if not plan.pairs and not recursive:
             warn_of_folder(rpath)
 
+        async def retract(part: Pair) -> None:
+            """Removes the local markers of a changing file. Old and new parts would otherwise look like one save."""
+            markers = [it for it in plan.markers if part.target in plan.parts[it.target] and os.path.isfile(it.target)]
+            for marker in markers:
+                await complete_async(_checkpoints.check_source(await self._entry(marker.source)))
+            for marker in reversed(markers):
+                Path(marker.target).resolve().unlink(missing_ok=True)
+
         async def download(pair: Pair) -> None:
             if is_marker(pair.source) and plan.order != "any":
                 marker = await self._entry(pair.source)
@@ -97,14 +106,21 @@ class Reads(Base):
                 if os.path.basename(pair.target) == METADATA and (stat := await complete_async(marker.stat())):
                     _write_marks(Path(pair.target).parent, stat)
             with callback.branched(*pair) as child:
-                await self._get_file(*pair, callback=child)
+                await self._get_file(*pair, child, partial(retract, pair) if plan.markers else None)
             if not recursive and os.path.isdir(pair.target):
                 warn_of_folder(pair.source)
             callback.relative_update(1)
 
-        await self._markers_last(download, plan.pairs, options.get("batch_size"))
+        await self._markers_last(download, plan, options.get("batch_size"))
 
-    async def _get_file(self, rpath: str, lpath: Any, callback: Any = DEFAULT_CALLBACK, **_: Any) -> None:
+    async def _get_file(
+        self,
+        rpath: str,
+        lpath: Any,
+        callback: Any = DEFAULT_CALLBACK,
+        _before_change: Callable[[], Awaitable[None]] | None = None,
+        **_: Any,
+    ) -> None:
         """A failed download leaves the local file as it was."""
         entry = await self._entry(rpath)
         opened = await complete_async(entry.open_unless_folder())
@@ -119,6 +135,10 @@ class Reads(Base):
                     data = await complete_async(opened.read(span))
                 await in_thread(partial(file.write, data))
                 callback.relative_update(len(data))
+            if _before_change and os.path.isfile(lpath):
+                file.flush()
+                if not await in_thread(partial(filecmp.cmp, file.name, lpath, shallow=False)):
+                    await _before_change()
 
 
 def _write_marks(folder: Path, marker: ObjectStat) -> None:

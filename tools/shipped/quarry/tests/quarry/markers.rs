@@ -118,6 +118,12 @@ async fn a_copy_gets_its_marker_last_and_only_if_it_is_whole() {
     assert_eq!((tree(&saved.path("run/2")).len(), subjects(&saved, "ls put/", 0).len()), (2, 3), "mv keeps the source");
     saved.run("cp quarry://saved/put/.metadata inspected", 0);
 
+    // Orbax's commit file shares the fate of its folder.
+    saved.0.file("orbax/commit_success.txt", b"");
+    symlink("nowhere", saved.path("orbax/weights")).unwrap();
+    saved.refuses("mv -r orbax quarry://saved/orbax", 1, "2 of 2 keys failed");
+    saved.run("stat orbax/commit_success.txt", 3);
+
     // A broken source leaves a whole destination alone.
     let whole = tree(&saved.path("out"));
     saved.run("sync quarry://saved/put out", 4);

@@ -12,7 +12,7 @@ use crate::{
             delete::Deleter,
             input::Source,
             location::Location,
-            markers::Left,
+            markers::{Left, Removal},
             metadata::CALLS_MAX,
             printable,
             transfer::{Copied, Job, ORIGIN_TIMEOUT, Target},
@@ -69,7 +69,7 @@ pub(crate) async fn mv(args: MoveArgs, format: Format) -> Result<(), Failure> {
     let source_watches = Watches::begin(sources.filter_map(End::object)).await;
     let target_watches = Watches::begin(replaceable(&jobs)).await;
 
-    let removal = markers.removal(&jobs);
+    let removal = Removal::new(markers.plan.clone(), jobs.iter().map(|job| job.name.clone()).collect());
     let mut transfers = transfers(&args.transfer);
     transfers.is_move = true;
     transfers.markers = markers;
@@ -94,8 +94,8 @@ pub(crate) async fn mv(args: MoveArgs, format: Format) -> Result<(), Failure> {
     let mut results: Vec<Result<Copied, Failure>> =
         stream::iter(results).map(&secure).buffered(CALLS_MAX).collect().await;
     // The source keeps a whole checkpoint unless all of its copy is safe.
-    for index in transfers.markers.order(results.len()) {
-        let mut parts = transfers.markers.parts(index).iter();
+    for index in removal.plan.copy_order(0..results.len()) {
+        let mut parts = removal.plan.parts(index).iter();
         let failed = parts.find_map(|part| Some((&names[*part].0, results[*part].as_ref().err()?.code)));
         if results[index].is_ok()
             && let Some((part, code)) = failed

@@ -2,7 +2,7 @@
 //! that it names, its *parts*. A *job* is the copy of one file or object, and is identified by its index. `Transfers`
 //! calls [`Markers`] before and after each job.
 
-use super::{Marker, Naming, Place, Removal, faults::refusal, scan::MarkerScan, sequence::Sequence};
+use super::{Marker, Naming, Place, faults::refusal, scan::MarkerScan};
 use crate::commands::objects::{
     output::prepare,
     printable,
@@ -10,7 +10,8 @@ use crate::commands::objects::{
 };
 use futures::{StreamExt as _, stream};
 use quarry_client::{
-    Deletion, NAMED_MAX, ObjectKey, ObjectOptions, ObjectStat, Objects, UploadState, Version, rules::marker_ttl,
+    Deletion, NAMED_MAX, ObjectKey, ObjectOptions, ObjectStat, Objects, UploadState, Version,
+    rules::{MarkerPlan, marker_ttl},
 };
 use quarry_tools_common::exit::{Code, Failure, Format};
 use std::{
@@ -18,7 +19,7 @@ use std::{
     fs,
     path::PathBuf,
 };
-use tokio::time::Instant;
+use tokio::{sync::SetOnce, time::Instant};
 
 /// Few markers are read at once, because a `.metadata` may have hundreds of megabytes.
 const SCANS_AT_ONCE: usize = 4;
@@ -27,9 +28,10 @@ const SCANS_AT_ONCE: usize = 4;
 #[derive(Default)]
 pub(in crate::commands::objects) struct Markers {
     by_job: BTreeMap<usize, Marker>,
-    sequence: Sequence<Result<Part, Code>>,
-    /// The names of the jobs; empty without markers.
+    pub(crate) plan: MarkerPlan,
+    /// The names and the results of the jobs; empty without markers.
     names: Vec<String>,
+    results: Vec<SetOnce<Result<Part, Code>>>,
     /// The objects that the command deletes afterwards.
     pub(crate) surplus: BTreeSet<ObjectKey>,
     pub(crate) format: Format,
@@ -59,14 +61,18 @@ impl Markers {
         let describe = async |index| Some((index, scan.marker(index).await?));
         let described = stream::iter(found).map(&describe).buffer_unordered(SCANS_AT_ONCE);
         markers.by_job = described.filter_map(std::future::ready).collect().await;
-        if markers.by_job.is_empty() {
+        let mut pairs = scan.commit_pairs();
+        if markers.by_job.is_empty() && pairs.is_empty() {
             return markers;
         }
-        let needs = markers.by_job.iter().map(|(index, marker)| (*index, marker.parts.keys().copied().collect()));
-        markers.sequence = Sequence::new(needs.collect());
+        for (index, marker) in &markers.by_job {
+            pairs.extend(marker.parts.keys().map(|part| (*index, *part)));
+        }
+        markers.plan = MarkerPlan::new(pairs);
+        markers.results = jobs.iter().map(|_| SetOnce::new()).collect();
         markers.names = jobs.iter().map(|job| job.name.clone()).collect();
         // A marker shares the fault of one that is its part.
-        for index in markers.order(jobs.len()) {
+        for index in markers.plan.copy_order(0..jobs.len()) {
             let Some(marker) = markers.by_job.get(&index) else { continue };
             let fault = marker.fault.clone().or_else(|| {
                 let mut parts = marker.parts.keys().map(|part| &jobs[*part]);
@@ -80,36 +86,20 @@ impl Markers {
         markers
     }
 
-    /// The order in which `count` jobs must start. A marker comes right after its last part, so that a command that
-    /// ends early leaves whole checkpoints.
-    pub(crate) fn order(&self, count: usize) -> Vec<usize> {
-        self.sequence.order(0..count)
-    }
-
-    /// Adds the markers that must wait for `jobs`.
-    pub(crate) fn with_markers(&self, jobs: impl IntoIterator<Item = usize>) -> BTreeSet<usize> {
-        self.sequence.with_waiters(jobs).into_iter().collect()
-    }
-
-    /// The jobs that copy the parts of a job.
-    pub(crate) fn parts(&self, job: usize) -> &[usize] {
-        self.sequence.needs(job)
-    }
-
-    /// The order in which `mv` deletes the sources of `jobs`.
-    pub(crate) fn removal(&self, jobs: &[Job]) -> Removal {
-        Removal { sequence: self.sequence.reversed(), names: jobs.iter().map(|job| job.name.clone()).collect() }
-    }
-
-    /// Waits for the parts of a marker, and fails unless all are copied. `None` for any other job.
+    /// Waits for the parts of a job, and fails unless all are copied. `None` unless it is a marker that names them.
     pub(crate) async fn wait(&self, job: usize) -> Result<Option<Naming>, Failure> {
-        let Some(marker) = self.by_job.get(&job) else { return Ok(None) };
-        self.sequence.wait(job).await;
+        let mut failure = None;
+        for part in self.plan.parts(job) {
+            if let Err(code) = self.results[*part].wait().await {
+                failure.get_or_insert_with(|| after_failure(&self.names[*part], *code));
+            }
+        }
+        let Some(marker) = self.by_job.get(&job) else { return failure.map_or(Ok(None), Err) };
         let mut parts: BTreeMap<ObjectKey, Version> = marker.others.iter().cloned().collect();
         let mut expiries = Vec::new();
         for (index, version) in &marker.parts {
             let name = &self.names[*index];
-            let failure = match self.sequence.result(*index) {
+            let failure = match self.results[*index].get() {
                 Some(Ok(part)) if version.is_none() || *version == part.source => {
                     parts.extend(part.copy.clone());
                     expiries.extend(part.expires.map(|at| (at, name)));
@@ -146,15 +136,17 @@ impl Markers {
                 _ => None,
             },
         };
-        self.sequence.finish(job, || result.as_ref().map(part).map_err(|failure| failure.code));
+        if let Some(cell) = self.results.get(job) {
+            assert!(cell.set(result.as_ref().map(part).map_err(|failure| failure.code)).is_ok(), "a job ends once");
+        }
     }
 
     /// Removes the destination's markers of a part that is about to be replaced. Old and new parts would otherwise
     /// look like one whole checkpoint. Fails if the source's marker cannot take the place of the destination's.
     pub(crate) async fn release(&self, job: usize) -> Result<(), Failure> {
         // The first entry is `job` itself. The others are the markers that name it, directly or through another marker.
-        let above = self.sequence.with_waiters([job]);
-        let markers = || above[1..].iter().rev().map(|index| (&self.names[*index], &self.by_job[index]));
+        let above = self.plan.with_markers([job]);
+        let markers = || above[1..].iter().rev().filter_map(|it| Some((&self.names[*it], self.by_job.get(it)?)));
         let kept = |name: &str, why: &str| printable(&format!("it is not replaced, because its marker {name} {why}"));
         for (name, marker) in markers().filter(|(_, marker)| marker.fault.is_some()) {
             if find_earlier(marker.target.as_ref()).await?.is_some() {

@@ -6,13 +6,12 @@
 //!
 //! | module | responsibility |
 //! | --- | --- |
-//! | `names` | the markers and parts that paths alone show |
+//! | `names` | the paths from a marker to its parts |
 //! | `scan` | reading each marker, and refusing a broken one before any byte moves |
 //! | `earlier` | the parts that a command leaves out, and that the destination must have already |
 //! | `faults` | the messages about a broken marker |
-//! | `sequence` | steps that wait for others |
-//! | `removal` | the order of deletes |
-//! | `copying` | the order of copies |
+//! | `removal` | running deletes in the order of the client's `MarkerPlan` |
+//! | `copying` | running copies in that order |
 
 mod copying;
 mod earlier;
@@ -20,7 +19,6 @@ mod faults;
 mod names;
 mod removal;
 mod scan;
-mod sequence;
 
 pub(super) use copying::{Markers, delete_marker};
 pub(super) use removal::{Left, Removal};

@@ -3,17 +3,14 @@
 //! A marker's *parts* are the objects on its list, and for a `.metadata` or Orbax's commit file also the files beside it.
 //! `rm`, `mv` and `sync` run their deletes concurrently through [`Removal`], and identify each by its index.
 
-use crate::commands::objects::{
-    markers::{
-        names::Paths,
-        sequence::{Needs, Sequence},
-    },
-    metadata::CALLS_MAX,
-    printable,
-};
+use crate::commands::objects::{metadata::CALLS_MAX, printable};
 use futures::{StreamExt as _, stream};
-use quarry_client::{ObjectError, ObjectStat, Objects};
+use quarry_client::{
+    ObjectError, ObjectStat, Objects,
+    rules::{MarkerPlan, PathIndex},
+};
 use quarry_tools_common::exit::{Code, Failure};
+use tokio::sync::SetOnce;
 
 /// What a delete has left of a file or object.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -26,24 +23,24 @@ pub(crate) enum Left {
 
 /// The order of the deletes of one command.
 pub(crate) struct Removal {
-    pub(super) sequence: Sequence<Left>,
-    pub(super) names: Vec<String>,
+    pub(crate) plan: MarkerPlan,
+    names: Vec<String>,
+    results: Vec<SetOnce<Left>>,
 }
 
 impl Removal {
+    pub(crate) fn new(plan: MarkerPlan, names: Vec<String>) -> Self {
+        Self { plan, results: names.iter().map(|_| SetOnce::new()).collect(), names }
+    }
+
     /// Plans to delete `paths`. `listed` returns the object of an index, if a listing has found it.
     pub(crate) async fn plan<'a>(
         paths: Vec<String>,
         listed: impl Fn(usize) -> Option<(&'a Objects, &'a ObjectStat)>,
     ) -> Result<Self, Failure> {
-        let by_path = Paths::new(paths.iter().map(String::as_str));
+        let by_path = PathIndex::new(paths.iter().map(String::as_str));
         let has_list = |index| listed(index).is_some_and(|(_, stat)| stat.is_marker);
-        let mut needs = Needs::new();
-        for (marker, path) in paths.iter().enumerate() {
-            for part in [by_path.beside(path, has_list), by_path.committed_by(path, has_list)].concat() {
-                needs.entry(part).or_default().push(marker);
-            }
-        }
+        let mut pairs = by_path.pairs(has_list);
         let markers =
             (0..paths.len()).filter(|index| has_list(*index)).filter_map(|index| Some((index, listed(index)?)));
         let read = async |(marker, (objects, stat)): (usize, (&Objects, &ObjectStat))| {
@@ -57,23 +54,16 @@ impl Removal {
             };
             for (key, version) in list.unwrap_or_default() {
                 let is_named = |part: &usize| listed(*part).is_some_and(|(_, stat)| stat.version == Some(version));
-                if let Some(part) = by_path.find(key.as_str()).filter(is_named) {
-                    needs.entry(part).or_default().push(marker);
-                }
+                pairs.extend(by_path.find(key.as_str()).filter(is_named).map(|part| (marker, part)));
             }
         }
         drop(lists);
-        Ok(Self { sequence: Sequence::new(needs), names: paths })
+        Ok(Self::new(MarkerPlan::new(pairs), paths))
     }
 
     /// The order in which the deletes must start.
     pub(crate) fn order(&self) -> Vec<usize> {
-        self.sequence.order(0..self.names.len())
-    }
-
-    /// Adds the markers that must go before `parts`.
-    pub(crate) fn with_markers(&self, parts: impl IntoIterator<Item = usize>) -> Vec<usize> {
-        self.sequence.with_needs(parts)
+        self.plan.delete_rounds(self.names.len()).concat()
     }
 
     /// Runs `delete` once the markers of `index` are gone, or fails if one stays.
@@ -83,20 +73,20 @@ impl Removal {
         delete: impl Future<Output = Result<T, Failure>>,
         left: impl FnOnce(&Result<T, Failure>) -> Left,
     ) -> Result<T, Failure> {
-        self.sequence.wait(index).await;
-        for marker in self.sequence.needs(index) {
+        let finish = |left| self.results[index].set(left).expect("a delete ends once");
+        for marker in self.plan.markers(index) {
             let name = &self.names[*marker];
-            let found = *self.sequence.result(*marker).expect("the wait is over");
+            let found = *self.results[*marker].wait().await;
             let (code, why) = match found {
                 Left::Nothing => continue,
                 Left::InOrigin => (Code::Unavailable, "is still being removed from the origin; repeat this later"),
                 Left::All => (Code::Error, "is not deleted"),
             };
-            self.sequence.finish(index, || found);
+            finish(found);
             return Err(Failure::new(code, printable(&format!("it stays, because its marker {name} {why}"))));
         }
         let result = delete.await;
-        self.sequence.finish(index, || left(&result));
+        finish(left(&result));
         result
     }
 }

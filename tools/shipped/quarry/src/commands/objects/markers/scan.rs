@@ -13,7 +13,7 @@ use crate::commands::{
             Marker, Place,
             earlier::find_copy,
             faults::{BROKEN_HINT, check_object, refusal},
-            names::{Paths, relative, resolve, split},
+            names::{relative, resolve, split},
         },
         metadata::CALLS_MAX,
         printable,
@@ -25,7 +25,7 @@ use crate::commands::{
 use futures::{StreamExt as _, stream};
 use quarry_client::{
     Checkpoint, ObjectKey, ObjectOptions, Objects, Version,
-    rules::{FoundPart, RequiredPart, find_hidden_part, is_marker_by_name, parts_prefix},
+    rules::{COMMIT_FILE, FoundPart, PathIndex, RequiredPart, find_replaced_part, is_marker_by_name, parts_prefix},
 };
 use quarry_tools_common::exit::{Failure, Format};
 use std::collections::BTreeMap;
@@ -39,8 +39,8 @@ pub(super) struct MarkerScan<'a> {
     jobs: &'a [Job],
     places: &'a [Place],
     format: Format,
-    by_target: Paths<'a>,
-    by_source: Paths<'a>,
+    by_target: PathIndex<'a>,
+    by_source: PathIndex<'a>,
     /// The folders whose listing has failed.
     unlisted: Vec<&'a str>,
     /// Whether the source of each job is an object that names others.
@@ -60,7 +60,7 @@ enum Basis {
 
 impl<'a> MarkerScan<'a> {
     pub(super) async fn new(jobs: &'a [Job], places: &'a [Place], format: Format) -> Self {
-        let by_source = Paths::new(jobs.iter().map(|job| &*job.name));
+        let by_source = PathIndex::new(jobs.iter().map(|job| &*job.name));
         let is_unlisted = |job: &Job| job.plan.as_ref().is_err_and(Failure::is_of_listing);
         let unlisted = jobs.iter().zip(places).filter(|(job, _)| is_unlisted(job)).map(|(_, it)| &*it.target).collect();
         let has_list = async |(job, place): (&Job, &Place)| match (&place.listed, object_of(job)) {
@@ -77,7 +77,7 @@ impl<'a> MarkerScan<'a> {
             jobs,
             places,
             format,
-            by_target: Paths::new(places.iter().map(|it| &*it.target)),
+            by_target: PathIndex::new(places.iter().map(|it| &*it.target)),
             by_source,
             unlisted,
             has_list,
@@ -93,6 +93,13 @@ impl<'a> MarkerScan<'a> {
                 Ok((Source::File(path), _)) => !is_input(path) && path.is_file(),
                 Ok((Source::Object(..), _)) | Err(_) => true,
             }
+    }
+
+    /// Pairs each commit file with the files in its folder, which it follows but does not name.
+    pub(super) fn commit_pairs(&self) -> Vec<(usize, usize)> {
+        let mut pairs = self.by_target.pairs(|index| self.has_list[index]);
+        pairs.retain(|(marker, _)| split(&self.places[*marker].target).1 == COMMIT_FILE);
+        pairs
     }
 
     /// Describes the marker of a job. It has a fault if its copy must not be written. `None` for a plain file.
@@ -208,7 +215,7 @@ impl<'a> MarkerScan<'a> {
         if let Source::Object(objects, key) = source {
             // Without a list, no version shows that a part belongs to another save.
             if *basis == Basis::Bytes
-                && let Some(fault) = find_hidden_part(objects, key.as_str()).await?
+                && let Some(fault) = find_replaced_part(objects, key.as_str()).await?
             {
                 return Err(Failure::error(printable(&format!("it is not copied, because its part {fault}"))));
             }

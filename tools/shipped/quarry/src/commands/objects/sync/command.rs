@@ -285,7 +285,7 @@ impl SyncCommand<'_> {
         folders: &BTreeMap<usize, PathBuf>,
     ) -> Result<(), Failure> {
         self.await_uploads(surplus).await?;
-        let obstacles: BTreeSet<usize> = surplus.removal.with_markers(obstacles).into_iter().collect();
+        let obstacles: BTreeSet<usize> = surplus.removal.plan.with_markers(obstacles).into_iter().collect();
         surplus.deleted.replace(obstacles.clone());
         let mut tally = Tally::default();
         self.delete_all(surplus, |index| obstacles.contains(&index), &mut tally).await?;

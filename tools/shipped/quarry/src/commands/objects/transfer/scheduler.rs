@@ -192,11 +192,12 @@ impl Transfers {
             Some(rotation) => vec![&rotation.existing, blocked, &rotation.pointers],
             None => vec![blocked],
         };
-        let late: Vec<_> = late.into_iter().map(|jobs| self.markers.with_markers(jobs.iter().copied())).collect();
+        let plan = &self.markers.plan;
+        let late: Vec<_> = late.iter().map(|it| BTreeSet::from_iter(plan.with_markers(it.iter().copied()))).collect();
 
         let mut phases: Vec<Vec<(usize, Job)>> = (0..=late.len()).map(|_| Vec::new()).collect();
         let mut jobs: Vec<Option<Job>> = jobs.into_iter().map(Some).collect();
-        for index in self.markers.order(jobs.len()) {
+        for index in plan.copy_order(0..jobs.len()) {
             let phase = late.iter().rposition(|jobs| jobs.contains(&index)).map_or(0, |at| at + 1);
             phases[phase].extend(jobs[index].take().map(|job| (index, job)));
         }
