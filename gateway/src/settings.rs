@@ -24,7 +24,7 @@ pub struct Settings {
     pub connections: usize,
     /// Most bytes that requests buffer together. Small requests have a further eighth to themselves.
     pub buffer_bytes: u64,
-    /// The largest object without an MD5 that the gateway reads to give rclone one.
+    /// The largest object that the gateway reads from the origin to give rclone its true MD5.
     pub rclone_md5_bytes: u64,
     /// How long a client may take for the headers or for 64 KiB of a body, and how long it may stay idle.
     pub client_timeout: Duration,
@@ -55,9 +55,6 @@ impl Settings {
     pub const CONNECTIONS: usize = 1024;
     /// The default of [`buffer_bytes`](Self::buffer_bytes).
     pub const BUFFER_BYTES: u64 = 1 << 30;
-    /// The default of [`rclone_md5_bytes`](Self::rclone_md5_bytes). The usual tools store larger objects in parts, so
-    /// that S3 has no MD5 of them either.
-    pub const RCLONE_MD5_BYTES: u64 = 8 << 20;
     /// The default of [`client_timeout`](Self::client_timeout).
     pub const CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -74,7 +71,7 @@ impl Settings {
             bucket_copies: 2,
             connections: Self::CONNECTIONS,
             buffer_bytes: Self::BUFFER_BYTES,
-            rclone_md5_bytes: Self::RCLONE_MD5_BYTES,
+            rclone_md5_bytes: 0,
             client_timeout: Self::CLIENT_TIMEOUT,
         }
     }

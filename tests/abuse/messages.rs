@@ -550,6 +550,8 @@ async fn send_multipart_calls(shard: &str, open: v1::OpenObjectRequest, list: v1
     send_with_mutants(shard, "/quarry.v1.Objects/ListMultiparts", &list, seed).await;
     send_with_mutants(shard, "/quarry.v1.Objects/ListParts", &session, seed).await;
     send_with_mutants(shard, "/quarry.v1.Objects/ReadPartTable", &session, seed).await;
+    let md5 = v1::StoreMd5Request { object: Some(session.clone()), md5: vec![7; 16].into() };
+    send_with_mutants(shard, "/quarry.v1.Objects/StoreMd5", &md5, seed).await;
     send_with_mutants(shard, "/quarry.v1.Objects/AbortMultipart", &session, seed).await;
 }
 

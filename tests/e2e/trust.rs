@@ -274,6 +274,7 @@ async fn readers_only_read_objects_and_only_meta_nodes_change_an_origin() {
         (&meta, "/quarry.v1.Objects/KeepNamed", &writer, "meta"),
         (&meta, "/quarry.v1.Objects/CheckKeeper", &writer, "meta"),
         (&meta, "/quarry.v1.Objects/PersistObjects", &reader, "writer"),
+        (&meta, "/quarry.v1.Objects/StoreMd5", &reader, "writer"),
         (&meta, "/quarry.v1.Objects/DeleteObjects", &admin, "writer"),
         (&meta, "/quarry.v1.Objects/StatObjects", &admin, "reader"),
         (&meta, "/quarry.v1.Objects/ListObjects", &node, "reader"),

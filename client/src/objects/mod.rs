@@ -6,7 +6,7 @@
 //! | `put` | dividing an object into pages, storing them and publishing them |
 //! | `multipart` | puts whose parts arrive in any order, from any process |
 //! | `get` | reading pages from the cluster or the origin, and verifying the checksum |
-//! | `list`, `persist`, `delete`, `namespaces` | the other calls |
+//! | `list`, `persist`, `delete`, `md5`, `namespaces` | the other calls |
 //! | `keys` | the keys that a handle accepts, and the folders of S3 tools |
 //! | `overwrite` | the conditions of a put |
 //! | `run` | the checkpoints of a training run, and their markers: objects that are uploaded after others |
@@ -23,6 +23,7 @@ mod get;
 mod handle;
 mod keys;
 mod list;
+mod md5;
 mod moves;
 mod multipart;
 mod namespaces;

@@ -43,7 +43,7 @@ use tokio::time::Instant;
 pub(crate) struct Front {
     signatures: Signatures,
     access: Access,
-    store: Store,
+    pub(crate) store: Store,
     service: S3Service,
     domains: Domains,
     client_timeout: Duration,

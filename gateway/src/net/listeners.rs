@@ -58,6 +58,8 @@ pub struct Gateway {
     tls: Option<Watched<ServerConfig>>,
     socket: Option<Socket>,
     connections: usize,
+    /// A gateway without keys serves one host's programs. Each host may have one, so these do not search for work.
+    stores_md5s: bool,
     server: Server,
 }
 
@@ -80,7 +82,15 @@ impl Gateway {
             None => None,
         };
         let server = Server { front, timeout: settings.client_timeout };
-        Ok(Self { tcp, address, tls, socket, connections: settings.connections, server })
+        Ok(Self {
+            tcp,
+            address,
+            tls,
+            socket,
+            connections: settings.connections,
+            stores_md5s: settings.keys.is_some(),
+            server,
+        })
     }
 
     /// The URL for S3 clients.
@@ -100,11 +110,14 @@ impl Gateway {
     }
 
     async fn accept_until(self, mut stop: BoxFuture<'_, ()>, grace: Duration) {
-        let Self { tcp, tls, socket, connections, server, .. } = self;
+        let Self { tcp, tls, socket, connections, stores_md5s, server, .. } = self;
         let remote = ConnectionLimit::new("tcp", connections);
         let local = ConnectionLimit::new("unix", connections);
         let graceful = GracefulShutdown::new();
         let mut tasks = JoinSet::new();
+        if stores_md5s {
+            tasks.spawn(server.front.store.clone().store_md5s_forever());
+        }
         loop {
             let accepted = tokio::select! {
                 () = &mut stop => break,

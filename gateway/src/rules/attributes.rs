@@ -4,10 +4,10 @@
 
 use super::{
     errors::{invalid, refuse},
-    etag,
+    etag::{self, Md5},
     headers::{set, set_bytes},
     query::Query,
-    words,
+    rclone, words,
 };
 use http::HeaderMap;
 use quarry_client::{Metadata, MetadataError, ObjectOptions, ObjectStat};
@@ -52,7 +52,13 @@ impl Attributes {
             Ok(text) if !text.contains('\t') => text.to_owned(),
             _ => words::wrap(value.as_bytes()),
         });
-        Ok(Self { content_type: content_type.unwrap_or_default(), metadata })
+        let stand_in = rclone::passed_on(&metadata);
+        Ok(Self { content_type: content_type.unwrap_or_default(), metadata }.with_stand_in(stand_in))
+    }
+
+    /// The attributes of a copy whose source shows rclone this stand-in for its MD5.
+    pub(crate) fn with_stand_in(self, stand_in: Option<Md5>) -> Self {
+        Self { metadata: rclone::inherit(&self.metadata, stand_in), ..self }
     }
 
     pub(crate) fn of_object(stat: &ObjectStat) -> Self {
@@ -66,7 +72,7 @@ impl Attributes {
     pub(crate) fn add_to(&self, headers: &mut HeaderMap) {
         let content_type = Some(self.content_type.as_str()).filter(|it| !it.is_empty());
         set_bytes(headers, "content-type", &words::unwrap(content_type.unwrap_or("application/octet-stream")));
-        for (name, value) in self.metadata.iter() {
+        for (name, value) in self.metadata.iter().filter(|(name, _)| *name != rclone::INHERITED_NAME) {
             match name.strip_prefix(KEPT).filter(|name| STORED.contains(name)) {
                 Some(name) => set_bytes(headers, name, &words::unwrap(value)),
                 None => set_bytes(headers, &format!("{USER}{name}"), &words::unwrap(value)),

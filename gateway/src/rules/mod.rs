@@ -14,6 +14,7 @@ pub(crate) mod options;
 pub(crate) mod parts;
 pub(crate) mod plain;
 pub(crate) mod query;
+pub(crate) mod rclone;
 pub(crate) mod visibility;
 pub(crate) mod words;
 

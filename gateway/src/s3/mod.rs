@@ -8,7 +8,8 @@
 //! | `input` | the bytes of a put or part |
 //! | `moves` | keeping a copy until its upload, in a bucket with a TTL |
 //! | `folders` | the empty objects that mark folders |
-//! | `marker`, `md5` | finding the objects that a marker names, and an object's MD5 |
+//! | `marker` | finding the objects that a marker names |
+//! | `md5` | computing and storing the MD5s that writers have not stated |
 
 mod buckets;
 mod delete;

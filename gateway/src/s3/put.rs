@@ -5,7 +5,7 @@ use super::{
     Reply, Store, get,
     input::{Input, open_source},
     marker::resolve,
-    moves,
+    md5, moves,
 };
 use crate::{
     budget::SMALL_BYTES_MAX,
@@ -85,6 +85,11 @@ pub(super) async fn copy(store: &Store, request: S3Request<dto::CopyObjectInput>
         other => return Err(unsupported(format!("the metadata directive {other:?}"))),
     };
     let headers = &request.headers;
+    let stand_in = match copy_source {
+        dto::CopySource::Bucket { bucket, .. } => md5::stand_in(store, bucket, source.stat(), headers),
+        _ => None,
+    };
+    let attributes = attributes.with_stand_in(stand_in);
     let mut put = Put::new(store.bucket(bucket).await?, key, headers, attributes, marker::of_headers(headers)?).await?;
     if is_itself {
         put.keep_options(source.stat(), headers).await?;

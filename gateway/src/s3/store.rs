@@ -1,5 +1,6 @@
 //! The state and helpers that all S3 operations share: the cluster's client, the memory budget and the open buckets.
 
+use super::md5::Sums;
 use crate::{
     budget::Budget,
     front::Exchange,
@@ -28,6 +29,7 @@ pub(crate) struct Store {
     pub(super) bucket_origin: Option<String>,
     pub(super) bucket_copies: u8,
     pub(super) rclone_md5_bytes: u64,
+    pub(super) sums: Sums,
     pub(super) handles: Arc<Mutex<BTreeMap<String, Handle>>>,
 }
 
@@ -41,7 +43,15 @@ impl Store {
     pub(crate) fn new(client: Client, settings: &Settings, budget: Budget) -> Result<Self, String> {
         let bucket_origin = settings.bucket_origin.clone();
         let Settings { bucket_copies, rclone_md5_bytes, .. } = *settings;
-        let store = Self { client, budget, bucket_origin, bucket_copies, rclone_md5_bytes, handles: Arc::default() };
+        let store = Self {
+            client,
+            budget,
+            bucket_origin,
+            bucket_copies,
+            rclone_md5_bytes,
+            sums: Sums::default(),
+            handles: Arc::default(),
+        };
         // An invalid `bucket_origin` fails the start, and not the first new bucket.
         store.origin_of("name")?;
         Ok(store)

@@ -49,6 +49,8 @@ pub(crate) enum Feature {
     PinShares,
     /// An object whose upload is due outlives its hold.
     DueUploadsStay,
+    /// A manifest can get an MD5 after its publish.
+    ComputedMd5,
 }
 
 impl Feature {
@@ -71,7 +73,7 @@ impl Feature {
             | Self::ReplacedUploads => StateVersion::V10,
             Self::Keeps | Self::RewriteCredit => StateVersion::V11,
             Self::MetadataBudget | Self::Receipts | Self::PinShares => StateVersion::V12,
-            Self::DueUploadsStay => StateVersion::V13,
+            Self::DueUploadsStay | Self::ComputedMd5 => StateVersion::V13,
         }
     }
 }

@@ -36,6 +36,8 @@ pub enum DigestKind {
     Crc32OfParts = 9,
     /// The CRC-32C of the parts' CRC-32C.
     Crc32cOfParts = 10,
+    /// An MD5 that a reader has computed after the put. Unlike [`Self::Md5`], it is not the object's ETag in S3.
+    ComputedMd5 = 11,
 }
 
 impl DigestKind {
@@ -52,6 +54,7 @@ impl DigestKind {
         Self::Sha256OfParts,
         Self::Crc32OfParts,
         Self::Crc32cOfParts,
+        Self::ComputedMd5,
     ];
 
     /// The name in messages and JSON.
@@ -69,6 +72,7 @@ impl DigestKind {
             Self::Sha256OfParts => "sha256-of-parts",
             Self::Crc32OfParts => "crc32-of-parts",
             Self::Crc32cOfParts => "crc32c-of-parts",
+            Self::ComputedMd5 => "computed-md5",
         }
     }
 
@@ -78,7 +82,7 @@ impl DigestKind {
         match self {
             Self::Crc32 | Self::Crc32c | Self::Crc32OfParts | Self::Crc32cOfParts => 4,
             Self::Crc64Nvme => 8,
-            Self::Md5 => 16,
+            Self::Md5 | Self::ComputedMd5 => 16,
             Self::Sha1 | Self::Sha1OfParts => 20,
             Self::Sha256 | Self::Sha256OfParts | Self::Blake3 => 32,
         }

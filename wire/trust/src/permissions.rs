@@ -112,6 +112,7 @@ const CALLS: &[(&str, &[Role])] = &[
     ("/quarry.v1.Objects/ListObjects", &[Reader, Writer]),
     ("/quarry.v1.Objects/PersistObjects", &[Writer]),
     ("/quarry.v1.Objects/DeleteObjects", &[Writer]),
+    ("/quarry.v1.Objects/StoreMd5", &[Writer]),
     ("/quarry.v1.Objects/ObjectsStatus", &[Admin, Meta]),
     ("/quarry.v1.Namespaces/SetNamespace", &[Admin]),
     ("/quarry.v1.Namespaces/DeleteNamespace", &[Admin]),

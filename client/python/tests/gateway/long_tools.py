@@ -141,14 +141,41 @@ def test_rclone_notices_a_change_by_its_checksum(
     (source / "single").write_bytes(b"old")
     (source / "parts").write_bytes(payload("old", 11 * MIB))
     run(*rclone, "copy", "up", f"q:{bucket}")
-    client.objects(bucket).put("native", b"old")
-    same = client.objects(bucket).put("same", b"old")
-    files = {"single": b"new", "parts": payload("new", 11 * MIB), "native": b"new", "same": b"old"}
+    old, new = payload("old", 9 * MIB), payload("new", 9 * MIB)
+    client.objects(bucket).put("native", old)
+    same = client.objects(bucket).put("same", old)
+    files = {"single": b"new", "parts": payload("new", 11 * MIB), "native": new, "same": old}
     for name, data in files.items():
         (source / name).write_bytes(data)
     run(*rclone, command, "up", f"q:{bucket}")
     assert {key: read(s3, bucket, key) for key in files} == files
     assert client.objects(bucket).stat("same").version == same.version
+
+
+def test_rclone_notices_a_change_of_an_object_without_an_md5(
+    s3: Any, client: Client, bucket: str, run: Run, tmp_path: Path
+) -> None:
+    old, new = payload("old", 9 * MIB), payload("new", 9 * MIB)
+    (tmp_path / "up").mkdir()
+    for name in "listed", "named":
+        client.objects(bucket).put(name, old)
+        client.objects(bucket).persist(name)
+        (tmp_path / "up" / name).write_bytes(new)
+    client.clear_namespace(bucket)
+    run("rclone", "--retries=1", "--checksum", "moveto", "up/named", f"q:{bucket}/named")
+    run("rclone", "--retries=1", "--checksum", "move", "up", f"q:{bucket}")
+    assert read(s3, bucket, "listed") == read(s3, bucket, "named") == new
+
+
+@pytest.mark.parametrize("flags", ["", "--checksum", "--metadata", "--s3-copy-cutoff=5M --multi-thread-cutoff=5M"])
+def test_rclone_copies_an_object_without_an_md5(
+    flags: str, s3: Any, cluster: LocalCluster, bucket: str, run: Run, tmp_path: Path
+) -> None:
+    data, goal = payload("key", 11 * MIB), new_bucket(s3)
+    (cluster.origin_folder / bucket / "key").write_bytes(data)
+    for source, target in (f"q:{bucket}", "down"), (f"q:{bucket}", f"q:{goal}"), (f"q:{goal}", "again"):
+        run("rclone", "--retries=1", *flags.split(), "copy", source, target)
+    assert contents(tmp_path / "down") == contents(tmp_path / "again") == {"key": data}
 
 
 def test_rclone_notices_a_change_after_a_clear(s3: Any, client: Client, bucket: str, run: Run, tmp_path: Path) -> None:

@@ -39,12 +39,13 @@ def test_the_origin_keeps_an_md5_until_its_file_changes(
     data = payload("old", 9 * MIB)
     assert call(gateway, "PUT", f"/{bucket}/key", WAIT | {"x-amz-meta-a": "b"}, data).status == 200
     client.clear_namespace(bucket)
-    assert offered() == base64.b64encode(hashlib.md5(data).digest()).decode()
+    md5 = base64.b64encode(hashlib.md5(data).digest()).decode()
+    assert offered() == md5
     [listed] = s3.list_objects_v2(Bucket=bucket)["Contents"]
     found = s3.head_object(Bucket=bucket, Key="key")
     assert (found["ETag"], found["Metadata"]) == (listed["ETag"], {"a": "b"})
     (cluster.origin_folder / bucket / "key").write_bytes(payload("new", 9 * MIB))
-    eventually(lambda: offered() is None)
+    eventually(lambda: offered() not in (None, md5))
 
 
 @pytest.fixture

@@ -10,6 +10,7 @@
 //! | `overwrite` | the conditions of a put |
 //! | `room` | sharing the journals among puts |
 //! | `records` | the calls about published objects |
+//! | `md5` | the MD5 that a gateway computes after a put |
 //! | `markers` | the objects that markers name |
 //! | `revalidation` | uploaded objects that another program may have replaced |
 //! | `vanished` | uploaded objects that the origin may have lost |
@@ -20,6 +21,7 @@ mod key_check;
 mod keys;
 mod mark;
 mod markers;
+mod md5;
 mod multipart;
 mod namespaces;
 mod open;

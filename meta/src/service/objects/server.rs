@@ -138,6 +138,9 @@ impl Objects for ObjectsService {
         open_objects(OpenObjectsRequest, caller) -> OpenObjectsReply;
         publish_objects(PublishObjectsRequest, caller) -> PublishObjectsReply;
 
+        // md5.rs
+        store_md5(StoreMd5Request) -> StoreMd5Reply;
+
         // records.rs
         stat_objects(ObjectKeys) -> StatObjectsReply;
         list_objects(ListRequest) -> ListObjectsReply;

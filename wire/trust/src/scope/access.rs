@@ -59,6 +59,7 @@ const CALLS: &[(&str, Access)] = &[
     ("/quarry.v1.Objects/ListObjects", Named),
     ("/quarry.v1.Objects/PersistObjects", Named),
     ("/quarry.v1.Objects/DeleteObjects", Named),
+    ("/quarry.v1.Objects/StoreMd5", Named),
     ("/quarry.v1.Objects/BeginPart", Named),
     ("/quarry.v1.Objects/EndPart", Named),
     ("/quarry.v1.Objects/CompleteMultipart", Named),

@@ -100,6 +100,10 @@ impl Shard {
                 self.release_objects(&keeper);
                 Ok(ObjectOutcome::Done)
             }
+            ObjectCommand::StoreMd5 { object, md5 } => {
+                self.enter_version_13();
+                self.store_md5(&object, md5).map(done)
+            }
         };
         // The command may have ended the upload that a hold was waiting for.
         self.end_object_holds();

@@ -98,7 +98,7 @@ impl Shard {
                     let is_purged = self.purges.batches > before.purges.batches && self.is_released(&record.id);
                     let may_lose_pages = is_uploaded || is_purged || old.hold_end.is_some_and(|end| end <= self.now);
                     (new.length, new.checksum) == (old.length, old.checksum)
-                        && self.object_version(&record.id).is_some_and(|new| new.digests() == record.digests())
+                        && self.object_version(&record.id).is_some_and(|new| self.keeps_digests(record, new))
                         && (is_uploaded
                             || old.state != UploadState::Uploaded
                             || old.has_pages && self.supports(Feature::VanishedObjects))

@@ -218,6 +218,14 @@ pub enum ObjectCommand {
     /// Changes the upload mode of objects from never to manual. Other objects are skipped. This is a command of state
     /// version 13, and raises the shard to it.
     AllowUpload(Vec<ObjectId>),
+    /// Adds an MD5 that was computed after the put to a manifest that has none. This is a command of state version 13,
+    /// and raises the shard to it.
+    StoreMd5 {
+        /// The object.
+        object: ObjectId,
+        /// The MD5 of its bytes.
+        md5: [u8; 16],
+    },
 }
 
 impl From<ObjectCommand> for ShardCommand {

@@ -1,11 +1,11 @@
 //! What state version 10 adds to sessions and records: the digests that writers state. Snapshots store them apart.
 //!
 //! Keeps *A digest describes its bytes*: the command that fixes the bytes of an object or a part also sets its digests,
-//! and no later command changes them.
+//! and no later command changes them. From state version 13, one may add an MD5 to the version whose bytes were read.
 
-use super::{ObjectId, ObjectRecord, Objects, PartExtras, sessions::Session};
-use crate::ordered::Map;
-use quarry_wire::object::{CompletedPart, Digests};
+use super::{ObjectId, ObjectRecord, ObjectRefusal, Objects, PartExtras, sessions::Session};
+use crate::{Feature, ordered::Map, shard::Shard};
+use quarry_wire::object::{CompletedPart, DigestKind, Digests};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -55,6 +55,27 @@ impl ObjectRecord {
     #[must_use]
     pub fn digests(&self) -> Option<&Digests> {
         self.stated.as_ref().map(|stated| &stated.digests)
+    }
+}
+
+impl Shard {
+    pub(super) fn store_md5(&mut self, id: &ObjectId, md5: [u8; 16]) -> Result<(), ObjectRefusal> {
+        let has_md5 = |it: &ObjectRecord| it.digests().is_some_and(|all| all.get(DigestKind::ComputedMd5).is_some());
+        // `edit` also finds a replaced version, which no reader can see.
+        self.object_version(id).ok_or(ObjectRefusal::Ended)?;
+        let mut record = self.edit(id, |it| it.manifest.is_some() && !has_md5(it))?;
+        let stated = Arc::make_mut(record.stated.get_or_insert_default());
+        stated.digests = stated.digests.clone().with(DigestKind::ComputedMd5, &md5);
+        self.store(record);
+        Ok(())
+    }
+
+    /// Whether a step from `old` to `new` has at most added a computed MD5.
+    pub(super) fn keeps_digests(&self, old: &ObjectRecord, new: &ObjectRecord) -> bool {
+        let old = old.digests().cloned().unwrap_or_default();
+        let new = new.digests().cloned().unwrap_or_default();
+        let may_add = self.supports(Feature::ComputedMd5) && old.get(DigestKind::ComputedMd5).is_none();
+        new.iter().filter(|(kind, _)| !may_add || *kind != DigestKind::ComputedMd5).eq(old.iter())
     }
 }
 

@@ -13,7 +13,7 @@ use quarry_wire::{
     ids::NamespaceId,
     limits::KEY_BYTES_MAX,
     object::{
-        OBJECTS_PER_CALL_MAX, ObjectKey,
+        DigestKind, Digests, OBJECTS_PER_CALL_MAX, ObjectKey,
         UploadMode::{Manual, Never},
     },
     units::LogTime,
@@ -47,4 +47,21 @@ fn digests_stay_until_the_delete_also_through_resharding() {
     store.begin(&stated, "u1").unwrap();
     store.remove(&stated);
     assert_eq!(store.record(&stated).stated, None);
+}
+
+#[test]
+fn a_computed_md5_is_stored_once_and_only_for_its_version() {
+    let mut store = Store::new();
+    let object = store.put("key", 1, Manual, None);
+    let store_md5 = |object: &ObjectId, byte| ObjectCommand::StoreMd5 { object: object.clone(), md5: [byte; 16] };
+    store.run(store_md5(&id("key", 2), 1)).unwrap_err();
+    store.run(store_md5(&object, 2)).unwrap();
+    store.run(store_md5(&object, 3)).unwrap_err();
+    assert_eq!(store.record(&object).digests(), Some(&Digests::new().with(DigestKind::ComputedMd5, &[2; 16])));
+
+    store.persist(&object);
+    store.begin(&object, "u1").unwrap();
+    store.remove(&object);
+    store.run(store_md5(&object, 2)).unwrap_err();
+    assert_eq!(store.record(&object).stated, None);
 }

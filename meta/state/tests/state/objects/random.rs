@@ -109,6 +109,10 @@ impl History {
                 _ = self.store.run(ObjectCommand::AllowUpload(vec![id]));
             }
             8 => self.store.persist(&id),
+            9 if self.store.shard.has_entered(StateVersion::V13) && self.roll(3) == 0 => {
+                let md5 = [self.pick(&[1, 2]); 16];
+                let _ = self.store.run(ObjectCommand::StoreMd5 { object: id, md5 });
+            }
             9 => self.store.evict(&id),
             10 => _ = self.store.remove(&id),
             11 => {

@@ -47,8 +47,8 @@ pub(crate) struct GatewayArgs {
     /// Memory for the bodies of all requests; at least 16MiB. Small requests have a further eighth to themselves.
     #[arg(long, value_name = "BYTES", default_value = "1GiB", value_parser = size::parse)]
     pub(crate) buffers: u64,
-    /// Read objects without an MD5 up to this size when rclone asks for one; it compares larger ones only by size.
-    #[arg(long, value_name = "BYTES", default_value = "8MiB", value_parser = size::parse)]
+    /// Read objects up to this size from the origin when rclone asks for an unknown MD5; its listings with times ask too.
+    #[arg(long, value_name = "BYTES", default_value = "0", value_parser = size::parse)]
     pub(crate) rclone_md5_up_to: u64,
     /// How long a client may stay idle, or take for the headers or for 64 KiB of a body.
     #[arg(long, value_name = "SPAN", default_value = "60s", value_parser = quarry_tools_common::span::deadline)]
