@@ -23,7 +23,8 @@ from ._native import Rules
 from ._object_stat import ObjectStat
 from ._objects.options import PutOptions, Seconds, ttl_seconds
 from ._objects.run import Checkpoint, Run
-from .dcp._folder import METADATA, TIMEOUT, Folder, put_options, unique_name
+from ._objects.saves import unique_name
+from .dcp._folder import METADATA, TIMEOUT, Folder, put_options
 from .dcp._ranks import Ranks
 from .errors import InvalidArgumentError, ObjectNotFoundError, QuarryError, UploadTimeoutError
 

@@ -1,42 +1,22 @@
-"""The folder of one checkpoint, and the rules that make a save appear whole or not at all.
-
-A save puts its parts under names that no other save uses, and then creates `.metadata` as their marker.
-
-A save may delete the parts of an earlier one, which may be dead or only slow. It first puts a notice into the folder
-and then looks for `.metadata`. A save first puts `.metadata` and then looks for notices and for its parts. So one of
-the two sees the other, and no save returns whose parts are deleted.
-"""
+"""The folder of one checkpoint, as `QuarryWriter` and `QuarryCallback` use it. `Saves` has the protocol of a save."""
 
 import os
-import re
-import secrets
-import warnings
-from collections.abc import Collection, Iterable, Sequence
-from contextlib import suppress
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Self
 
+from .._core.calls import complete
 from .._native import Rules
 from .._object_stat import ObjectStat
 from .._objects.handles import Objects
-from .._objects.markers import marker_options
 from .._objects.options import PutOptions, Seconds
 from .._objects.run import Checkpoint, Run
-from ..errors import AlreadyExistsError, BatchError, ConflictError, InvalidArgumentError, QuarryError
+from .._objects.saves import Saves, is_notice, leftovers_in, unique_name
+from ..errors import AlreadyExistsError, BatchError, InvalidArgumentError
 
 METADATA = Rules.METADATA
 TIMEOUT = 60.0
 """The default limit of each step of a transfer, in seconds. A failed save costs more than a long wait."""
-
-_PART = re.compile(r"__\d+_\d+\.save-[0-9a-f]{16}\.distcp|save-[0-9a-f]{16}(/.+|\.milestone|\.best-step-\d+)")
-_NOTICE = ".removing-leftovers"
-_SWEEP_TIMEOUT = 20.0
-"""How long a save waits for the origin to delete leftovers. The cluster continues afterwards."""
-
-
-def unique_name() -> str:
-    """Returns the piece of a name that tells saves apart. It cannot come from `random`, which trainers seed."""
-    return f"save-{secrets.token_hex(8)}"
 
 
 @dataclass(frozen=True)
@@ -97,28 +77,24 @@ class Folder:
             return False
         prefixes, _ = self.objects.list_folder(run + slash, cluster_only=True, timeout=self.timeout)
         steps = [it for it in prefixes if _is_step(it.rstrip("/")) and it != self.key("")]
-        return sum(self.moved(it)._remove_leftovers() for it in steps) > 0
+        cleared = [folder for folder in map(self.moved, steps) if folder._remove_leftovers()]
+        for folder in cleared:
+            # No save follows there that would delete the notices.
+            complete(folder._saves.sweep([name for name in complete(folder._saves.files()) if is_notice(name)]))
+        return bool(cleared)
 
     def commit(self, metadata: bytes, parts: Sequence[ObjectStat], options: PutOptions, elapsed: float) -> None:
         """Completes the checkpoint. `elapsed` is the number of seconds since before the first part was put."""
         parts = [*parts, *self._put_marks(options)]
-        options = marker_options(self._create_once(options), parts, elapsed)
+        options = self._saves.create_once(options)
         try:
-            marker = self.objects.put(self.key(METADATA), metadata, **options)
+            leftovers = complete(self._saves.commit(METADATA, metadata, parts, options, elapsed))
         except AlreadyExistsError:
             # The save whose parts this one has deleted may have put its marker since.
             if not self._remove_broken():
                 raise
-            marker = self.objects.put(self.key(METADATA), metadata, **options)
-        listed = self._parts()
-        # The listing is no snapshot, so it may show a part that was deleted before the notice was.
-        present = self.objects.stat_many([it.key for it in parts if it.key in listed], timeout=self.timeout)
-        # If another save is deleting parts, or one of ours is gone, the marker is taken back.
-        if any(key.endswith(f"/{_NOTICE}") for key in listed) or _versions(present) != _versions(parts):
-            with suppress(ConflictError):
-                self.objects.delete(marker.key, if_version=marker.version, cluster_only=True, timeout=self.timeout)
-            raise ConflictError(f"parts of {self.url} have expired, or another save has taken them for leftovers")
-        self._sweep(listed.keys() - {part.key for part in parts})
+            leftovers = complete(self._saves.commit(METADATA, metadata, parts, options, elapsed))
+        complete(self._saves.sweep(leftovers))
 
     def wait_for_origin(self, timeout: float) -> None:
         try:
@@ -126,24 +102,22 @@ class Folder:
         except BatchError as error:
             raise error.errors[0] from None
 
+    @property
+    def _saves(self) -> Saves:
+        return Saves(self.objects, self.key(""), self.timeout)
+
     def _put_marks(self, options: PutOptions) -> list[ObjectStat]:
         """Repeats the marks in the marker's user metadata as empty files, which survive a copy through a disk."""
         names = Rules.missing_marks(dict(options.get("metadata") or {}), [])
         plain = options | {"metadata": None}
         return [self.objects.put(self.key(unique_name() + name), b"", **plain) for name in names]
 
-    def _create_once(self, options: PutOptions) -> PutOptions:
-        options = options.copy()
-        if self.objects.overwrite:
-            options["if_absent"] = True
-        return options
-
     def _is_taken(self) -> bool:
         """Whether the folder has `.metadata`. It finds out by starting a put of that key, and aborting it."""
         # Unlike a stat, a put goes on while the origin is down. With upload "never" it would not ask the origin at all.
         options = PutOptions(upload="manual" if self.objects.origin else "never", timeout=self.timeout)
         try:
-            self.objects.create(self.key(METADATA), **self._create_once(options)).abort()
+            self.objects.create(self.key(METADATA), **self._saves.create_once(options)).abort()
         except AlreadyExistsError:
             return True
         return False
@@ -160,46 +134,19 @@ class Folder:
         self.objects.delete(key, timeout=self.timeout)
         return True
 
-    def _parts(self) -> dict[str, ObjectStat]:
-        """The cluster's objects in the folder whose names a save gives."""
-        prefix = self.key("")
-        stats = self.objects.scan(prefix, cluster_only=True, timeout=self.timeout)
-        return {it.key: it for it in stats if _PART.fullmatch(it.key.removeprefix(prefix))}
-
     def _remove_leftovers(self) -> bool:
         """Frees the room that failed saves take in a folder without `.metadata`. Returns whether they took any."""
-        # The cluster frees uploaded parts when it needs their room, and the origin may have a marker for them.
-        leftovers = [key for key, it in self._parts().items() if it.state != "uploaded" or key.endswith(_NOTICE)]
-        if not leftovers or self._is_taken():
+        found = leftovers_in(complete(self._saves.files()))
+        # Most steps of a run are uploaded, and so need no look for their marker.
+        if all(stat.state == "uploaded" for stat in found.values()) or self._is_taken():
             return False
-        notice = self.key(f"{unique_name()}/{_NOTICE}")
-        # It is empty, so it needs no room.
-        self.objects.put(notice, b"", upload="never", timeout=self.timeout)
-        is_free = not self._is_taken()
-        if is_free:
-            # An earlier notice stands for deletes that may still come, so it goes after the parts.
-            self._sweep([key for key in leftovers if not key.endswith(_NOTICE)])
-            self._sweep([key for key in leftovers if key.endswith(_NOTICE)])
-        self.objects.delete(notice, cluster_only=True, timeout=self.timeout)
-        return is_free
-
-    def _sweep(self, leftovers: Collection[str]) -> None:
-        try:
-            if leftovers:
-                self.objects.delete_many(leftovers, timeout=_SWEEP_TIMEOUT)
-        except QuarryError as error:
-            message = f"parts of a failed save may remain until {self.url} is deleted: {error}"
-            warnings.warn(message, RuntimeWarning, stacklevel=2)
+        return complete(self._saves.remove_leftovers(found))
 
 
 def _is_step(path: str) -> bool:
     """Whether the folder has the name that `Run.key` gives. The leftovers in others may not be those of this run."""
     step = Rules.step_of(path)
     return step is not None and path.rpartition("/")[2] == f"step-{step}"
-
-
-def _versions(stats: Iterable[ObjectStat | None]) -> set[tuple[str, str | None]]:
-    return {(it.key, it.version) for it in stats if it}
 
 
 def put_options(

@@ -68,7 +68,7 @@ class QuarryReader(FolderStorage, StorageReader):
             raise ConflictError(f"the ranks load different checkpoints ({found}): let one choose, as load_latest does")
 
         objects = self._folder.objects._with(timeout=self._folder.timeout)
-        if fault := complete(step(Rules.find_hidden_part(objects, self._folder.key(METADATA)))):
+        if fault := complete(step(Rules.find_replaced_part(objects, self._folder.key(METADATA)))):
             raise ConflictError(f"{self.checkpoint_id} is unavailable: {fault}")
         return plans
 

@@ -24,9 +24,10 @@ from .._objects.background import log_failed_save
 from .._objects.handles import Objects
 from .._objects.options import UPLOAD_TIMEOUT, Seconds, ttl_seconds
 from .._objects.run import Run
+from .._objects.saves import shard_name
 from ..errors import InvalidArgumentError, NoSpaceError, QuarryError
 from . import _format
-from ._folder import TIMEOUT, Folder, put_options, unique_name
+from ._folder import TIMEOUT, Folder, put_options
 from ._shard import Shard
 from ._storage import FolderStorage, finished, has_methods_of
 
@@ -132,7 +133,7 @@ class QuarryWriter(FolderStorage, StorageWriter):
 
     def _write_shard(self, items: list[Any], planner: SavePlanner) -> list[WriteResult]:
         # The name does not come from the plan, which a planner may cache from an earlier save.
-        name = f"__{self._rank}_0.{unique_name()}.distcp"
+        name = shard_name(f"__{self._rank}_0")
         options = self._options.copy()
         options["expected_length"] = sum(_element_bytes(item) + _ARCHIVE_BYTES for item in items)
         # Any other planner may reuse a tensor's memory for the next item.

@@ -38,6 +38,11 @@ def is_torchtitan(caller: Caller) -> bool:
     return caller == "torchtitan"
 
 
+def is_opening_file() -> bool:
+    """Whether the current call comes from `fsspec.open`, which makes the folder of each file that it writes."""
+    return _is_on_stack("fsspec.core")
+
+
 def overwrites_by_rm() -> bool:
     """Whether the caller writes into what it has removed, and would take files that stay for its own."""
     return _is_on_stack("zarr.") or _is_on_stack("pyarrow.")

@@ -19,7 +19,7 @@ from .._objects.markers import marker_options
 from .._objects.options import PutOptions
 from . import _outage
 from ._entry import Entry
-from ._names import DRAFT, METADATA, TORCH_SHARD, is_shard
+from ._names import DRAFT, METADATA, SAVED_SHARD, TORCH_SHARD, parts_in
 
 
 @dataclass(frozen=True)
@@ -36,16 +36,57 @@ NO_PARTS = Parts()
 
 
 def prepare(entry: Entry, options: PutOptions) -> Steps[PutOptions]:
-    """Returns the options of a put. For a file of a save, refuses a complete folder and removes a leftover."""
-    match = TORCH_SHARD.fullmatch(entry.name) or DRAFT.fullmatch(entry.name)
-    if not match:
+    """Returns the options of a put that keeps its name. For a file of torch, refuses a complete folder.
+
+    The file may have the name of another save's, so it removes a leftover of that name.
+    """
+    if DRAFT.fullmatch(entry.name):
+        yield from check_incomplete(entry)
+        return (yield from prepare_draft(entry, options))
+    if not (shard := SAVED_SHARD.fullmatch(entry.name)):
         return options
+
+    was_unseen = _is_origin_unseen(entry)
+    if marker := (yield from _find_marker(entry)):
+        # A name of its own belongs to one save, so the shard repairs this checkpoint or lies beside it.
+        if shard["save"] and (entry.objects.overwrite or entry.name in (yield from referred_to(entry, marker))):
+            return options
+        raise complete_error(entry)
+    if not _is_conditional(options):
+        leftover = yield from _outage.stat_for_write(entry)
+        if entry.objects.overwrite and (was_unseen or _is_origin_unseen(entry)):
+            # The origin may have a checkpoint here, whose shard the upload or delete of a plain overwrite would take.
+            version = leftover.version if leftover and leftover.state else None
+            options = options | {"if_absent": not version, "if_version": version}
+        elif leftover and is_local(leftover):
+            # An overwrite would need room for both, and a marker could name the leftover meanwhile.
+            yield from entry.delete(leftover)
+        elif leftover and not entry.objects.overwrite:
+            yield from release_shards(entry)
+            yield from entry.delete(leftover)
+    return shard_options(entry, options)
+
+
+def check_incomplete(entry: Entry) -> Steps[None]:
+    """Raises if a shard or draft would join a complete checkpoint."""
     # torch deletes a file whose write fails, so the refusal must precede the first byte.
-    # Both the folder's marker and that of this rank count. `match[1]` is `__RANK`.
-    for name in {METADATA, f"{match[1] or ''}{METADATA}"}:
-        if (yield from _outage.stat_for_write(entry.sibling(name))):
-            raise complete_error(entry)
-    return (yield from make_way(entry, options))
+    if (yield from _find_marker(entry)):
+        raise complete_error(entry)
+
+
+def _find_marker(entry: Entry) -> Steps[ObjectStat | None]:
+    """Returns the marker of the folder of a shard or draft, or else that of its rank."""
+    marker = yield from _outage.stat_for_write(entry.sibling(METADATA))
+    match = SAVED_SHARD.fullmatch(entry.name) or DRAFT.fullmatch(entry.name)
+    if marker or not match or not match["rank"]:
+        return marker
+    return (yield from _outage.stat_for_write(entry.sibling(f"__{match['rank']}{METADATA}")))
+
+
+def referred_to(entry: Entry, marker: ObjectStat) -> Steps[set[str]]:
+    """The files that the bytes of a marker beside `entry` refer to."""
+    with entry.errors():
+        return parts_in((yield from handles.get(entry.objects, marker.key)) or b"")
 
 
 def complete_error(entry: Entry) -> FileExistsError:
@@ -53,41 +94,33 @@ def complete_error(entry: Entry) -> FileExistsError:
     return FileExistsError(errno.EEXIST, f"the checkpoint is complete; {advice}", entry.parent.path)
 
 
-def make_way(entry: Entry, options: PutOptions) -> Steps[PutOptions]:
-    """Removes the leftover of a file of a save, and returns the options of its put."""
-    # An overwrite would need room for both, and a marker could name the leftover meanwhile.
-    is_conditional = options.get("if_absent") or options.get("if_version")
-    if not is_conditional and (leftover := (yield from _outage.stat_for_write(entry))):
-        if is_local(leftover):
-            # The put replaces a leftover that has to stay, and the origin keeps its file until an upload.
-            if not (yield from may_hide_checkpoint(entry.parent)):
-                yield from entry.delete(leftover)
-        elif not entry.objects.overwrite:
-            yield from release_shards(entry)
-            yield from entry.delete(leftover)
-    # A file that has never reached the origin is deleted at once, so the next save can reuse its name. The marker
-    # starts the uploads of the shards, unless the caller waits for a shard itself.
-    if not is_shard(entry.name):
-        # This is `.metadata.tmp`, which the origin never needs.
-        return options | {"upload": "never", "wait_for_origin": None}
-    if entry.objects.origin and not options.get("upload") and not options.get("wait_for_origin"):
+def shard_options(shard: Entry, options: PutOptions) -> PutOptions:
+    """Lets the marker start the upload of a shard, unless the caller waits for the shard itself."""
+    # A file that has never reached the origin is deleted at once, even during an outage.
+    if shard.objects.origin and not options.get("upload") and not options.get("wait_for_origin"):
         return options | {"upload": "manual"}
     return options
 
 
-def may_hide_checkpoint(folder: Entry) -> Steps[bool]:
-    """Whether the delete of a leftover in `folder` could break a checkpoint that only the origin has.
+def prepare_draft(draft: Entry, options: PutOptions) -> Steps[PutOptions]:
+    """Removes the leftover of a `.metadata.tmp`, and returns the options of its put. The origin never needs it."""
+    if not _is_conditional(options) and (leftover := (yield from draft.record())):
+        yield from draft.delete(leftover)
+    return options | {"upload": "never", "wait_for_origin": None}
 
-    With overwrite, a delete also removes the origin's file that the leftover hides. It is safe only once the origin has
-    answered that the folder has no marker.
-    """
-    if not (folder.objects.overwrite and folder.objects.origin):
-        return False
-    for name in (METADATA, f"__0{METADATA}"):
-        marker = yield from _outage.stat_for_write(folder.with_origin.child(name))
-        if _outage.is_away(folder) or (marker and marker.state is None):
-            return True
-    return False
+
+def _is_conditional(options: PutOptions) -> bool:
+    return bool(options.get("if_absent") or options.get("if_version"))
+
+
+def is_known_absent(entry: Entry) -> Steps[bool]:
+    """Whether the cluster lacks the object, and the origin has answered that it does too."""
+    return not (_is_origin_unseen(entry) or (yield from _outage.stat_for_write(entry)) or _is_origin_unseen(entry))
+
+
+def _is_origin_unseen(entry: Entry) -> bool:
+    """Whether `stat_for_write` leaves out what only the origin has. The call itself may change that."""
+    return bool(entry.objects.origin) and (entry.cluster_only or _outage.is_away(entry))
 
 
 def is_local(stat: ObjectStat) -> bool:
@@ -97,6 +130,17 @@ def is_local(stat: ObjectStat) -> bool:
 
 def put_marker(marker: Entry, content: bytes, options: PutOptions, others: Parts = NO_PARTS) -> Steps[ObjectStat]:
     """Puts a marker that names `others` and the files that `content` refers to. Raises unless all are intact."""
+    parts, options = yield from prepare_marker(marker, content, options, others)
+    with marker.errors():
+        stat = yield from handles.put(marker.objects, marker.key, content, **marker_options(options, parts))
+    _outage.note_marker(marker, exists=True)
+    return stat
+
+
+def prepare_marker(
+    marker: Entry, content: bytes, options: PutOptions, others: Parts = NO_PARTS
+) -> Steps[tuple[list[ObjectStat], PutOptions]]:
+    """Returns the parts that `put_marker` names, and the options of its put."""
     lengths = dict.fromkeys(others.listed, 0) | _required_lengths(marker, content)
     if not lengths and len(others.beside) <= Rules.NAMED_MAX:
         lengths = dict.fromkeys(others.beside, 0)
@@ -106,18 +150,19 @@ def put_marker(marker: Entry, content: bytes, options: PutOptions, others: Parts
             # It counts as missing, because it may be a leftover that the copy has yet to replace.
             message = f"{marker.name} names a shard that {fault}"
             raise FileNotFoundError(errno.ENOENT, message, marker.at_key(part.key).path)
+    # Under torch's names, the shards cannot replace those of a checkpoint that only the origin has. Nor may the marker.
+    has_torch_names = any(TORCH_SHARD.fullmatch(marker.at_key(key).name) for key in lengths)
+    may_overwrite = marker.objects.overwrite and not _is_conditional(options)
+    if has_torch_names and may_overwrite and not (yield from _outage.stat_for_write(marker)):
+        options = options | {"if_absent": True}
     # A part without a state exists only in the origin, and stays off the list.
-    parts = [part for part in found if part.state]
-    with marker.errors():
-        stat = yield from handles.put(marker.objects, marker.key, content, **marker_options(options, parts))
-    _outage.note_marker(marker, exists=True)
-    return stat
+    return [part for part in found if part.state], options
 
 
-def check_not_hidden(marker: Entry) -> Steps[None]:
-    """Raises if only the origin has the marker, and an object that stays in the cluster hides one of its shards."""
+def check_not_replaced(marker: Entry) -> Steps[None]:
+    """Raises if only the origin has the marker, and the cluster has another object in the place of a shard."""
     with marker.errors():
-        fault = yield from step(Rules.find_hidden_part(marker.objects._native, marker.key))
+        fault = yield from step(Rules.find_replaced_part(marker.objects._native, marker.key))
     if fault:
         raise OSError(errno.EIO, f"the checkpoint is unavailable: {fault}", marker.parent.path)
 
@@ -128,7 +173,7 @@ def check_source(marker: Entry) -> Steps[list[str]]:
         named = dict((yield from handles.named_by(marker.objects, marker.key)) or ())
         content = b"" if named else (yield from handles.get(marker.objects, marker.key)) or b""
     if not named:
-        yield from check_not_hidden(marker)
+        yield from check_not_replaced(marker)
     lengths = _required_lengths(marker, content)
     for stat in (yield from _find_parts(marker, {*named, *lengths})):
         if fault := Rules.part_fault(stat, named.get(stat.key), lengths.get(stat.key, 0)):

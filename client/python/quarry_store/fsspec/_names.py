@@ -1,21 +1,17 @@
 """The names in a checkpoint: of its files, of its folder, and within its `.metadata`. No I/O, and no pickle is run."""
 
-import pickle
-import pickletools
 import re
-from collections.abc import Mapping
-from itertools import pairwise
 
 from .._native import Rules
 
 METADATA = Rules.METADATA
 WAITING = ".metadata.waiting"
 """A `.metadata` that was copied before its shards."""
-DRAFT = re.compile(r"(__\d+)?\.metadata\.tmp")
-"""The name under which torch writes a marker before it renames it. The group is `__RANK`, if any."""
-TORCH_SHARD = re.compile(r"(__\d+)_\d+\.distcp")
+DRAFT = re.compile(r"(__(?P<rank>\d+))?\.metadata\.tmp")
+"""The name under which torch writes a marker before it renames it."""
+TORCH_SHARD = re.compile(r"__\d+_\d+\.distcp")
 """A checkpoint shard as torch names it: `__RANK_NUMBER.distcp`."""
-SAVED_SHARD = re.compile(r"(?P<stem>__(?P<rank>\d+)_\d+)(?P<save>\.save-[0-9a-f]{16})?\.distcp")
+SAVED_SHARD = re.compile(r"__(?P<rank>\d+)_\d+(?P<save>\.save-[0-9a-f]{16})?\.distcp")
 """A shard with torch's name, or with one that is unique to its save."""
 
 step_of = Rules.step_of
@@ -24,13 +20,6 @@ step_of = Rules.step_of
 def is_marker(path: str) -> bool:
     """Whether the file is a checkpoint's `.metadata`, or the `__RANK.metadata` of one rank."""
     return Rules.parts_prefix(path) is not None
-
-
-def covered_prefix(path: str) -> str | None:
-    """How the paths begin that must outlast `path`, if it is a marker or the commit file of Orbax."""
-    if path.endswith(f"/{Rules.COMMIT_FILE}"):
-        return path.removesuffix(Rules.COMMIT_FILE)
-    return Rules.parts_prefix(path)
 
 
 def is_shard(path: str) -> bool:
@@ -45,18 +34,3 @@ def is_commit(source: str, target: str) -> bool:
 def parts_in(content: bytes) -> set[str]:
     """The relative paths of the files that a `.metadata` of torch or of `QuarryCallback` refers to."""
     return {*(Rules.files_in(content) or ())}
-
-
-def renamed(content: bytes, names: Mapping[str, str]) -> bytes:
-    """Replaces the strings in a pickle that are keys of `names`.
-
-    Pickle's FRAME opcodes state lengths that would then be wrong. They are optional, so they are dropped.
-    """
-    result = bytearray()
-    for (code, argument, start), (_, _, end) in pairwise(pickletools.genops(content)):
-        if code.name.endswith("BINUNICODE") and isinstance(argument, str) and argument in names:
-            text = names[argument].encode()
-            result += pickle.BINUNICODE + len(text).to_bytes(4, "little") + text
-        elif code.name != "FRAME":
-            result += content[start:end]
-    return bytes(result + pickle.STOP)

@@ -1,30 +1,34 @@
-"""The saves of torch, and how one replaces the checkpoint of a step after a rollback.
+"""Makes the files that torch writes to a URL follow the protocol of `Saves`.
 
-Torch would write over the old shards. They stay whole instead: the new ones get names of their own, and
-`.metadata.tmp` is changed to refer to those. The old ones go after torch has renamed it to `.metadata`.
+Torch gives the shards of every save the same names. Each gets a name of its own instead, and `.metadata.tmp` is changed
+to refer to those. The ranks cannot tell each other these names, so the writer of `.metadata.tmp` takes the shards that
+have appeared since its save began. If that leaves a choice, another save has written there too, and this one fails.
 
-A shard here is a `.distcp` file of tensors. One with such a name of its own is staged until a marker (`.metadata`)
-refers to it. A save calls `begin`, `prepare_shard` for each shard, `put_draft` for `.metadata.tmp`, and `commit` for
-the rename. A rollback is torchtitan's resuming from an earlier step, after which it saves the later ones again.
+A shard here is a `.distcp` file of tensors, and the marker is `.metadata` or the `__RANK.metadata` of one rank. A save
+calls `begin`, `prepare_shard` for each shard, `put_draft` for `.metadata.tmp`, and `commit` for the rename.
+
+A save may replace a complete checkpoint after a rollback, which is torchtitan's resuming from an earlier step. The old
+shards then go after the rename.
 """
 
 import errno
-import secrets
 import sys
+import threading
 import warnings
-from contextlib import suppress
+from collections import defaultdict
 from datetime import UTC, datetime
 from typing import NamedTuple
 
 from .._core.calls import Steps
-from .._native import RunWatch
+from .._native import Rules, RunWatch
 from .._object_stat import ObjectStat
 from .._objects import handles
 from .._objects.options import PutOptions, Terms
+from .._objects.saves import Files, Saves, is_notice, leftovers_in, notice_for, shard_name
 from ..errors import ConflictError, InvalidArgumentError, QuarryError
 from . import _checkpoints, _copies, _outage, _rules
 from ._entry import Entry, Memory
-from ._names import METADATA, SAVED_SHARD, TORCH_SHARD, is_marker, parts_in, renamed, step_of
+from ._names import METADATA, SAVED_SHARD, TORCH_SHARD, is_marker, parts_in, step_of
 
 _REPLACE_TIMEOUT = 600.0
 """How long the new `.metadata` waits for the origin to delete the old one, in seconds."""
@@ -35,10 +39,22 @@ class _Load(NamedTuple):
     loaded_at: datetime
 
 
+class _Draft(NamedTuple):
+    """What the rename of a `.metadata.tmp` needs to know of its save."""
+
+    replaces: bool
+    """Whether torch is to delete a marker before the rename."""
+    may_replace: bool
+    """Whether the marker may overwrite one that the save has not seen."""
+    watches: list[RunWatch]
+    """The run as it was before torch deleted the marker."""
+
+
 _loads: Memory[_Load] = Memory()
 """For each run, torchtitan's last load in this process."""
-_watches: Memory[list[RunWatch]] = Memory()
-"""For each draft that is to replace a marker, its run as it was before torch deleted that marker."""
+_earlier: Memory[dict[int, Files]] = Memory()
+"""For each folder and thread, the files that the folder had when that thread began its save."""
+_drafts: Memory[_Draft] = Memory()
 
 
 def note_resume(marker: Entry) -> None:
@@ -47,9 +63,11 @@ def note_resume(marker: Entry) -> None:
 
 
 def begin(folder: Entry) -> Steps[None]:
-    """Removes what an earlier attempt has left and no rank of this save replaces."""
-    stats = yield from folder.records()
-    if not stats or any(is_marker(stat.key) for stat in stats):
+    """Notes what earlier attempts have left, and removes what no rank of this save will."""
+    with folder.errors():
+        files = yield from _saves_in(folder).files()
+    _earlier.get_or_set(folder, {})[threading.get_ident()] = files
+    if not files or any(map(is_marker, files)):
         return
     yield from _copies.drop_waiting(folder.child(METADATA))
     distributed = sys.modules.get("torch.distributed")
@@ -60,16 +78,22 @@ def begin(folder: Entry) -> Steps[None]:
     if rank != 0:
         return
 
-    # Each rank replaces its own leftover. Rank 0 deletes those of ranks that this job no longer has.
-    orphans = []
-    for stat in stats:
-        match = SAVED_SHARD.fullmatch(stat.key.removeprefix(folder.prefix))
-        if match and int(match["rank"]) >= size and _checkpoints.is_local(stat):
-            orphans.append(stat)
-    if orphans and not (yield from _checkpoints.may_hide_checkpoint(folder)):
-        for stat in orphans:
-            with suppress(ConflictError):
-                yield from folder.at_key(stat.key).delete(stat)
+    # Each rank removes its own leftovers. Rank 0 removes those of ranks that this job no longer has.
+    orphans = {}
+    for name, stat in leftovers_in(files).items():
+        if (match := SAVED_SHARD.fullmatch(name)) and int(match["rank"]) >= size:
+            orphans[name] = stat
+    with folder.errors():
+        yield from _saves_in(folder).remove_leftovers(orphans)
+
+
+def has_marker(marker: Entry) -> Steps[bool]:
+    """Answers torch's `exists`. After `put_draft`, torch deletes the marker if the answer is yes."""
+    draft = _drafts.get(marker.at_key(f"{marker.key}.tmp"))
+    # A marker that has shown up since the draft, as at the end of an outage, is not this save's to delete.
+    if draft and not draft.replaces:
+        return False
+    return bool((yield from _outage.stat_for_write(marker)))
 
 
 def check_wait(shard: Entry, options: PutOptions) -> None:
@@ -86,75 +110,117 @@ def prepare_shard(shard: Entry, options: PutOptions, may_replace: bool) -> Steps
     """Returns where the shard goes, and the options of its put."""
     marker = yield from _marker_to_replace(shard, may_replace)
     if not marker:
-        options = yield from _checkpoints.prepare(shard, options)
-    stem = shard.key.removesuffix("distcp")
-    for leftover in (yield from _staged(shard, f"{stem}save-", marker)):
-        if not marker and not _checkpoints.is_local(leftover):
-            yield from _checkpoints.release_shards(shard)
-        yield from shard.at_key(leftover.key).delete(leftover)
-    if not marker:
-        return shard, options
-    staged = shard.at_key(f"{stem}save-{secrets.token_hex(8)}.distcp")
-    return staged, (yield from _checkpoints.make_way(staged, options))
+        yield from _checkpoints.check_incomplete(shard)
+    saves = _saves_in(shard.parent)
+    stem = _stem(shard.name)
+    with shard.errors():
+        leftovers = leftovers_in((yield from saves.files(f"{stem}.")))
+        if marker and leftovers:
+            leftovers = leftovers_in(leftovers, (yield from _checkpoints.referred_to(shard, marker)))
+        yield from saves.remove_leftovers(leftovers, marker.version if marker else None)
+    return shard.sibling(shard_name(stem)), _checkpoints.shard_options(shard, saves.create_once(options))
 
 
 def put_draft(draft: Entry, content: bytes, options: PutOptions, may_replace: bool) -> Steps[None]:
     """Puts `.metadata.tmp`. Torch deletes the old `.metadata` next, so this is the last chance to refuse."""
-    marker = yield from _marker_to_replace(draft, may_replace)
-    options = yield from (_checkpoints.make_way if marker else _checkpoints.prepare)(draft, options)
-    names = {}
-    for stat in (yield from _staged(draft, draft.parent.prefix, marker)):
-        name = stat.key.removeprefix(draft.parent.prefix)
-        names[f"{name.partition('.')[0]}.distcp"] = name
-    if marker:
-        if missing := sorted(filter(TORCH_SHARD.fullmatch, parts_in(content) - names.keys())):
-            raise FileNotFoundError(errno.ENOENT, "the save lacks a shard", draft.sibling(missing[0]).path)
+    # The markers of single ranks replace none, because they could not all do so at once.
+    is_of_all_ranks = draft.name == f"{METADATA}.tmp"
+    marker = (yield from _marker_to_replace(draft, may_replace)) if is_of_all_ranks else None
+    if not marker:
+        yield from _checkpoints.check_incomplete(draft)
+    elif not _checkpoints.is_local(marker):
         # This raises while the origin is away: the delete would stay pending, and keep the new marker out.
-        if not _checkpoints.is_local(marker):
-            yield from draft.parent.with_origin.is_folder()
+        yield from draft.parent.with_origin.is_folder()
+    taken = (yield from _checkpoints.referred_to(draft, marker)) if marker else set()
+    if names := (yield from _own_shards(draft, parts_in(content), taken)):
+        renamed = Rules.with_files_renamed(content, names)
+        if renamed is None:
+            raise OSError(errno.EIO, "the file is no pickle of torch", draft.path)
+        content = renamed
+    options = yield from _checkpoints.prepare_draft(draft, options)
     with draft.errors():
-        yield from handles.put(draft.objects, draft.key, renamed(content, names) if names else content, **options)
+        yield from handles.put(draft.objects, draft.key, content, **options)
 
     # The old checkpoint may be uploaded while the new one stays in the cluster, or even expires.
-    if marker:
-        _watches.set(draft, (yield from _rules.watch([draft.sibling(METADATA)])))
-    else:
-        _watches.drop(draft)
+    watches = (yield from _rules.watch([draft.sibling(METADATA)])) if marker else []
+    _drafts.set(draft, _Draft(bool(marker), bool(marker) or (may_replace and is_of_all_ranks), watches))
+
+
+def _own_shards(draft: Entry, wanted: set[str], taken: set[str]) -> Steps[dict[str, str]]:
+    """For each of torch's names in `wanted`, returns the name under which this save has stored that shard.
+
+    `taken` has the shards of a checkpoint that it replaces, which may have been saved since this save began.
+    """
+    saves = _saves_in(draft.parent)
+    start = Rules.parts_prefix(draft.name.removesuffix(".tmp")) or ""
+    with draft.errors():
+        files = yield from saves.files(start)
+        # Another save puts a notice for our shard before its own shard. A listing is no snapshot, so it takes a second.
+        notices = {name for name in (yield from saves.files(start)) if is_notice(name)}
+    earlier = (_earlier.get(draft.parent) or {}).pop(threading.get_ident(), None)
+    if earlier is None:
+        # A writer may end its save on another thread. Its own ranks have then put the notices, as far as it can tell.
+        earlier = {name: stat for name, stat in files.items() if notice_for(name) in notices}
+    disturbed = {_stem(name) for name in notices - set(map(notice_for, earlier))}
+    candidates = defaultdict(list)
+    for name, stat in files.items():
+        is_new = name not in earlier or earlier[name].version != stat.version
+        if is_new and SAVED_SHARD.fullmatch(name) and name not in taken:
+            candidates[_stem(name)].append(name)
+
+    names = {}
+    for name in sorted(filter(TORCH_SHARD.fullmatch, wanted)):
+        found = candidates[_stem(name)]
+        if len(found) > 1 or _stem(name) in disturbed:
+            raise ConflictError(f"another save has written into {draft.parent.path} at the same time")
+        if not found:
+            raise FileNotFoundError(errno.ENOENT, "the save lacks a shard", draft.sibling(name).path)
+        names[name] = found[0]
+    return names
 
 
 def commit(draft: Entry, marker: Entry, options: PutOptions) -> Steps[None]:
     """Renames `draft` to `marker`, deletes the shards that this leaves without use, and warns of a weakened run."""
+    # A rename that ends no save of this process is the user's, and overwrites like any other.
+    save = _drafts.get(draft) or _Draft(replaces=False, may_replace=True, watches=[])
+    _drafts.drop(draft)
+    saves = _saves_in(marker.parent)
     opened = yield from draft.open()
     content = yield from opened.read(range(opened.stat.size))
-    referenced = parts_in(content)
-    replaces = any(match and match["save"] for match in map(SAVED_SHARD.fullmatch, referenced))
     options = PutOptions(content_type=opened.stat.content_type, metadata=opened.stat.metadata) | options
-    if replaces:
+    if save.replaces:
         options["timeout"] = _REPLACE_TIMEOUT
-    yield from _checkpoints.put_marker(marker, content, options)
+    if not save.may_replace:
+        options = saves.create_once(options)
+    parts, options = yield from _checkpoints.prepare_marker(marker, content, options)
+    is_only_save = save.replaces or (marker.name == METADATA and (yield from _checkpoints.is_known_absent(marker)))
+    with marker.errors():
+        leftovers = yield from saves.commit(marker.name, content, parts, options)
+    _outage.note_marker(marker, exists=True)
     yield from draft.delete(opened.stat)
-    try:
-        if referenced and marker.name == METADATA:
-            yield from _delete_unused_shards(marker.parent, referenced, replaces)
-    except (QuarryError, OSError) as error:
-        message = f"{marker.parent.path} is complete, but shards of an earlier save remain in it: {error}"
-        warnings.warn(message, RuntimeWarning, stacklevel=1)
 
-    if watches := _watches.get(draft):
-        _watches.drop(draft)
-        yield from _rules.warn_after_copy(watches)
+    if referenced := parts_in(content):
+        # The origin may have another marker, which needs its shards until this one has replaced it.
+        yield from saves.sweep([name for name, stat in leftovers.items() if stat.state != "uploaded"])
+        if is_only_save:
+            yield from _delete_unused_shards(marker.parent, referenced, save.replaces)
+    yield from _rules.warn_after_copy(save.watches)
 
 
 def _delete_unused_shards(folder: Entry, referenced: set[str], replaces: bool) -> Steps[None]:
+    """Deletes the shards of a replaced checkpoint, and those that a failed copy has left or uploaded."""
     cluster_only = folder.cluster_only or not replaces
-    _, stats = yield from handles.list_folder(folder.objects, folder.prefix, cluster_only=cluster_only)
-    by_name = {stat.key.removeprefix(folder.prefix): stat for stat in stats}
-    # The markers of single ranks may name the others.
-    if any(is_marker(name) for name in by_name.keys() - {METADATA}):
-        return
-    unused = [stat for name, stat in by_name.items() if name not in referenced and SAVED_SHARD.fullmatch(name)]
-    if keys := [stat.key for stat in unused if replaces or _checkpoints.is_local(stat)]:
-        yield from handles.delete_many(folder.objects, keys, include_origin_only=not cluster_only)
+    try:
+        _, stats = yield from handles.list_folder(folder.objects, folder.prefix, cluster_only=cluster_only)
+        names = {stat.key.removeprefix(folder.prefix) for stat in stats}
+        # The markers of single ranks may name the others.
+        if any(map(is_marker, names - {METADATA})):
+            return
+        if keys := [folder.prefix + name for name in names - referenced if SAVED_SHARD.fullmatch(name)]:
+            yield from handles.delete_many(folder.objects, keys, include_origin_only=not cluster_only)
+    except QuarryError as error:
+        message = f"{folder.path} is complete, but shards of an earlier save remain in it: {error}"
+        warnings.warn(message, RuntimeWarning, stacklevel=1)
 
 
 def _marker_to_replace(entry: Entry, may_replace: bool) -> Steps[ObjectStat | None]:
@@ -173,11 +239,10 @@ def _marker_to_replace(entry: Entry, may_replace: bool) -> Steps[ObjectStat | No
     return marker if may_replace or is_abandoned else None
 
 
-def _staged(entry: Entry, prefix: str, marker: ObjectStat | None) -> Steps[list[ObjectStat]]:
-    """The shards beside `entry` whose keys start with `prefix`, that have a name of their own and no marker."""
-    _, stats = yield from handles.list_folder(entry.objects, prefix, cluster_only=True)
-    by_name = {stat.key.removeprefix(entry.parent.prefix): stat for stat in stats}
-    names = {name for name in by_name if (match := SAVED_SHARD.fullmatch(name)) and match["save"]}
-    if names and marker:
-        names -= parts_in((yield from handles.get(entry.objects, marker.key)) or b"")
-    return [by_name[name] for name in sorted(names)]
+def _saves_in(folder: Entry) -> Saves:
+    return Saves(folder.objects, folder.prefix)
+
+
+def _stem(name: str) -> str:
+    """The `__RANK_NUMBER` of a shard or of its notice."""
+    return name.partition(".")[0]

@@ -27,7 +27,7 @@ from . import _checkpoints, _copies, _outage, _saves
 from ._callers import Caller, is_leaving_block, reported_to_trainer
 from ._checkpoints import NO_PARTS, Parts
 from ._entry import Entry
-from ._names import METADATA, TORCH_SHARD, is_marker, is_shard
+from ._names import DRAFT, METADATA, TORCH_SHARD, is_marker, is_shard
 from ._plan import Order
 
 BUFFER_BYTES = 256 << 10
@@ -45,7 +45,7 @@ def _check_key(entry: Entry) -> None:
 def _prepare(entry: Entry, options: PutOptions, order: Order) -> Steps[PutOptions]:
     """Returns the options for the put of a file.
 
-    For a file of a checkpoint, it first refuses a folder that is complete, and deletes the leftover of a failed save.
+    For a file of a checkpoint, it first refuses a folder that is complete, and deletes the leftover of a failed copy.
     """
     _check_key(entry)
     if order == "any" and (is_shard(entry.name) or entry.name == METADATA):
@@ -118,7 +118,7 @@ class Draft:
     @classmethod
     def begin_for_torch(cls, entry: Entry, options: PutOptions, may_replace: bool) -> Steps[Self]:
         """Starts a file of a save of torch. With `may_replace`, the save may replace a complete checkpoint."""
-        if entry.name == f"{METADATA}.tmp":
+        if DRAFT.fullmatch(entry.name):
             return cls(entry, bytearray(), lambda content: _saves.put_draft(entry, content, options, may_replace))
         if not TORCH_SHARD.fullmatch(entry.name):
             return (yield from cls.begin(entry, options, "markers last"))

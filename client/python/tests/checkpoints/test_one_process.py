@@ -306,7 +306,8 @@ def test_a_slow_save_whose_parts_another_takes_for_leftovers_fails(client: Clien
             if moment == "before":
                 self._folder.check_free()
             else:
-                run.objects.put(f"{run.key(1)}/save-0123456789abcdef/.removing-leftovers", b"")
+                [shard] = run.objects.list()
+                run.objects.put(shard.replace(".distcp", ".removed"), b"")
             super().finish(*arguments, **named)
 
     with fails_with(qs.ConflictError, "taken them for leftovers"):

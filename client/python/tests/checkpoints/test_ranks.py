@@ -19,6 +19,7 @@ import pytest
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
+from torch.distributed.checkpoint.fsspec_filesystem import FsspecWriter
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 from torch.distributed.checkpoint.state_dict_saver import AsyncCheckpointerType
 from torch.distributed.fsdp import fully_shard
@@ -136,6 +137,22 @@ def test_a_failed_rank_leaves_no_metadata_and_only_a_complete_save_blocks_the_ne
         assert "out of luck" not in error
     assert {it.key: it.version for it in run.objects.scan(cluster_only=True)} == before
     assert check_latest(run) == 1
+
+
+def save_to_url(cluster: Path, url: str, is_failing: bool) -> None:
+    saved, planner = (state(100), FailingPlanner()) if is_failing else (state(1), None)
+    dcp.save(saved, storage_writer=FsspecWriter(url, cluster=str(cluster), timeout=60), planner=planner)
+
+
+def test_ranks_save_by_url_over_the_leftovers_of_a_failed_save(site: Site, two: Group) -> None:
+    run = site.new_run()
+    url = f"quarry://{run.objects.name}/{run.key(1)}"
+    assert all("out of luck" in it for it in two.fail(save_to_url, site.cluster.file, url, True))
+    run.objects.put(f"{run.key(1)}/__1_0.save-0123456789abcdef.distcp", b"an earlier leftover", wait_for_origin=True)
+    two.run(save_to_url, site.cluster.file, url, False)
+    run.persist(1, 120)
+    assert len(names := site.in_origin(run, 1)) == len(list(run.objects.list())) == 3
+    check_with_stock_torch(site.store, names, 1)
 
 
 def load_step_of_rank(run: Run) -> None:

@@ -2,11 +2,13 @@
 
 import os
 import pickle
+import pickletools
 import uuid
 import warnings
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from threading import Event
 from typing import Any
 
 import fsspec
@@ -18,12 +20,15 @@ from torch.distributed.checkpoint.fsspec_filesystem import FsspecWriter
 
 from quarry_store import Client, InvalidArgumentError, LocalCluster, Objects, Run
 from quarry_store._core.calls import Steps
-from quarry_store.dcp import QuarryReader
+from quarry_store._native import Rules
+from quarry_store.dcp import QuarryReader, QuarryWriter
 from quarry_store.fsspec import _names
 from quarry_store.fsspec._entry import Entry
 from support import eventually, payload, run_python
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
+
+SAVE = "save-0123456789abcdef"
 
 
 def state(seed: int) -> dict[str, object]:
@@ -43,28 +48,30 @@ def test_a_save_replaces_leftovers_but_never_a_complete_checkpoint(
 ) -> None:
     objects: Objects = request.getfixturevalue(kind)
     url = f"quarry://{objects.name}/step-1"
-    # A save of two ranks has died before its rename.
-    fs.pipe({f"{url}/{name}": b"leftover" for name in ("__0_0.distcp", "__1_0.distcp", ".metadata.tmp")})
+    # A save of two ranks has died before its rename, and a copy after its first shard.
+    leftovers = [f"__0_0.{SAVE}.distcp", f"__1_0.{SAVE}.distcp", ".metadata.tmp", "__2_0.distcp"]
+    fs.pipe({f"{url}/{name}": b"leftover" for name in leftovers})
     assert {stat.state for stat in objects.scan()} == {"manual", "never"}
-    # They give up their room before the save writes.
+    # The save's shards give up their room before the next one writes.
     with pytest.raises(dcp.CheckpointException, match="the rank fails"):
         dcp.save(state(1), checkpoint_id=url, planner=Failing())
-    assert list(objects.list()) == ["step-1/.metadata.tmp"]
+    assert [stat.key for stat in objects.scan() if stat.size] == ["step-1/.metadata.tmp", "step-1/__2_0.distcp"]
 
     dcp.save(state(1), checkpoint_id=url)
-    assert [key for key, _ in objects.named_by("step-1/.metadata")] == ["step-1/__0_0.distcp"]
+    [(shard, _)] = objects.named_by("step-1/.metadata")
+    assert list(objects.list()) == ["step-1/.metadata", shard]
     versions = {stat.key: stat.version for stat in objects.scan()}
     with pytest.raises(dcp.CheckpointException, match="the checkpoint is complete"):
         dcp.save(state(2), checkpoint_id=url)
     with pytest.raises(PermissionError, match="complete checkpoint"):
-        fs.rm(f"{url}/__0_0.distcp")
+        fs.rm(f"{objects.name}/{shard}")
     assert {stat.key: stat.version for stat in objects.scan()} == versions
     assert loaded_seed(url) == 1
 
     folder = cluster.origin_folder / objects.name / "step-1"
     eventually((folder / ".metadata").exists)
     assert loaded_seed(folder) == 1
-    assert sorted(file.name for file in folder.iterdir()) == [".metadata", "__0_0.distcp"]
+    assert sorted(file.name for file in folder.iterdir()) == [".metadata", Path(shard).name]
 
 
 class Failing(dcp.DefaultSavePlanner):
@@ -77,6 +84,61 @@ class Failing(dcp.DefaultSavePlanner):
 def save_in_two_files(seed: int, url: str, **options: Any) -> None:
     writer = FsspecWriter(url, thread_count=2, **options.pop("storage", {}))
     dcp.save(state(seed), storage_writer=writer, **options)
+
+
+@pytest.mark.parametrize("other", ["url", "writer"])
+def test_a_slow_save_never_takes_the_shard_of_another_for_its_own(
+    fs: AbstractFileSystem, once: Objects, other: str
+) -> None:
+    url = f"quarry://{once.name}/step-1"
+    has_written, may_finish = Event(), Event()
+
+    class Slow(FsspecWriter):
+        def finish(self, *arguments: Any, **named: Any) -> None:
+            has_written.set()
+            assert may_finish.wait(120)
+            super().finish(*arguments, **named)
+
+    class Dying(FsspecWriter if other == "url" else QuarryWriter):
+        def finish(self, *_: Any, **__: Any) -> None:
+            raise LookupError("the coordinator dies")
+
+    with ThreadPoolExecutor(1) as thread:
+        slow = thread.submit(dcp.save, state(1), storage_writer=Slow(url))
+        assert has_written.wait(120)
+        try:
+            with pytest.raises(dcp.CheckpointException, match="the coordinator dies"):
+                dcp.save(state(2), storage_writer=Dying(url) if other == "url" else Dying(once, "step-1"))
+        finally:
+            may_finish.set()
+        assert "another save has written into" in str(slow.exception())
+    assert once.stat("step-1/.metadata") is None
+    dcp.save(state(3), checkpoint_id=url)
+    assert (loaded_seed(url), len(list(once.list()))) == (3, 2)
+
+
+def test_a_slow_save_that_may_replace_takes_no_shard_of_one_that_has_overtaken_it(
+    fs: AbstractFileSystem, once: Objects
+) -> None:
+    url = f"quarry://{once.name}/step-1"
+
+    class Overtaken(FsspecWriter):
+        def finish(self, *arguments: Any, **named: Any) -> None:
+            with ThreadPoolExecutor(1) as thread:
+                thread.submit(dcp.save, state(2), checkpoint_id=url).result()
+            super().finish(*arguments, **named)
+
+    with pytest.raises(dcp.CheckpointException, match="the save lacks a shard"):
+        dcp.save(state(1), storage_writer=Overtaken(url, replace_checkpoints=True))
+    assert loaded_seed(url) == 2
+
+
+def test_the_shards_of_a_rank_with_its_own_marker_are_no_leftovers(fs: AbstractFileSystem, client: Client) -> None:
+    objects = client.create_objects(uuid.uuid4().hex, upload="manual")
+    dcp.save(state(1), checkpoint_id=f"quarry://{objects.name}/step-1", use_collectives=False)
+    saved = {*objects.list()}
+    dcp.save(state(2), storage_writer=QuarryWriter(objects, "step-1"))
+    assert saved < {*objects.list()}
 
 
 @pytest.mark.parametrize("kind", ["once", "mutable"])
@@ -173,10 +235,18 @@ def test_a_save_that_cannot_wait_for_the_origin_is_refused_before_it_replaces_a_
 @pytest.mark.parametrize("protocol", [2, 4, 5])
 def test_the_shards_of_a_pickle_are_found_and_renamed_without_running_it(protocol: int) -> None:
     names = ["__0_0.distcp", "__10_0.distcp", "größe.distcp"]
-    content = pickle.dumps([*names, bytes(70_000), "/other/a.distcp", "a.distcp.b", names[0]], protocol)
+    # These fill several frames, and the large bytes lie between two.
+    filler = [bytes(70_000), "/other/a.distcp", "a.distcp.b", *map(str, range(30_000))]
+    content = pickle.dumps([*names[:2], *filler, names[2], names[0]], protocol)
     assert _names.parts_in(content) == {*names}
-    found = pickle.loads(_names.renamed(content, {names[0]: "new"}))
-    assert found == ["new", *names[1:], bytes(70_000), "/other/a.distcp", "a.distcp.b", "new"]
+    renamed = Rules.with_files_renamed(content, {names[0]: "new", names[2]: "long" * 99})
+    assert pickle.loads(renamed) == ["new", names[1], *filler, "long" * 99, "new"]
+    assert Rules.with_files_renamed(content[:-1], {}) is None
+
+    # Python's own implementation refuses an opcode that crosses the end of its frame.
+    assert pickle._loads(renamed) == pickle.loads(renamed)
+    frames = [sum(code.name == "FRAME" for code, _, _ in pickletools.genops(it)) for it in (content, renamed)]
+    assert frames[0] == frames[1]
 
 
 def test_a_background_save_finishes_after_the_last_statement_of_its_script(
@@ -286,7 +356,7 @@ def test_shards_stay_while_the_delete_of_their_metadata_is_pending(
     for _ in range(2):
         with pytest.raises(OSError, match="shards stay"):
             fs.rm(f"{once.name}/step-1", recursive=True)
-    assert list(once.list(cluster_only=True)) == ["step-1/__0_0.distcp"]
+    assert [Path(key).suffix for key in once.list(cluster_only=True)] == [".distcp"]
 
 
 TORCH, TORCHTITAN, SCRIPT = "torch.distributed.checkpoint.filesystem", "torchtitan.components.checkpointer", "script"
@@ -317,9 +387,9 @@ def test_the_option_caller_overrides_the_detection_of_torch(
     chosen = pickle.loads(pickle.dumps(fsspec.filesystem("quarry", replace_checkpoints=True, **options)))
     url = f"quarry://{once.name}/step-1"
     # Only a save deletes the leftover of a rank that the job does not have.
-    fs.pipe(f"{url}/__1_0.distcp", b"leftover")
+    fs.pipe(f"{url}/__1_0.{SAVE}.distcp", b"leftover")
     call_from(module, lambda: chosen.makedirs(url))
-    assert fs.exists(f"{url}/__1_0.distcp") != is_save
+    assert fs.exists(f"{url}/__1_0.{SAVE}.distcp") != is_save
 
     # Only a save may replace a checkpoint.
     dcp.save(state(1), checkpoint_id=url)
@@ -376,10 +446,10 @@ def test_the_option_caller_overrides_the_detection_of_torchtitan(
 
 
 def test_a_process_without_torch_deletes_no_shards_in_its_name(fs: AbstractFileSystem, once: Objects) -> None:
-    fs.pipe(f"{once.name}/step-1/__1_0.distcp", b"another rank's")
+    fs.pipe(f"{once.name}/step-1/__1_0.{SAVE}.distcp", b"another rank's")
     script = "import fsspec, sys; fsspec.filesystem('quarry', caller='torch').makedirs(sys.argv[1])"
     run_python(script, f"{once.name}/step-1")
-    assert list(once.list()) == ["step-1/__1_0.distcp"]
+    assert list(once.list()) == [f"step-1/__1_0.{SAVE}.distcp"]
 
 
 def test_an_unknown_caller_is_refused() -> None:

@@ -1,7 +1,7 @@
 //! Reads from the bytes of a `.metadata` which files its checkpoint needs. A pickle is scanned and never run. No I/O.
 //!
 //! PyTorch writes `.metadata` in Python's pickle format, and Quarry's callback for Transformers writes JSON. The
-//! scanner of a run needs the files to tell whether a checkpoint is complete.
+//! scanner of a run needs the files to tell whether a checkpoint is complete, and a save by URL renames them.
 
 use super::{folder::Checkpoint, names::PART_SUFFIX};
 use serde::Deserialize;
@@ -34,6 +34,47 @@ impl Checkpoint {
             Err(_) => Some(BTreeMap::new()),
         }
     }
+}
+
+/// Replaces the strings in a pickle that are keys of `names`. `None` unless the pickle reaches its last opcode.
+#[must_use]
+pub fn with_files_renamed(mut pickle: &[u8], names: &BTreeMap<String, String>) -> Option<Vec<u8>> {
+    let mut renamed = Vec::with_capacity(pickle.len());
+    let mut open_frame = None;
+    loop {
+        let before = pickle;
+        let token = next_token(&mut pickle)?;
+        let bytes = &before[..before.len() - pickle.len()];
+        if let Token::Text(text) = token
+            && let Some(name) = names.get(text)
+        {
+            renamed.push(b'X');
+            renamed.extend(u32::try_from(name.len()).ok()?.to_le_bytes());
+            renamed.extend(name.as_bytes());
+        } else {
+            renamed.extend(bytes);
+        }
+        // Python reads a pickle frame by frame, so each must state its new length.
+        if matches!(token, Token::Frame) {
+            let following = pickle.len().checked_sub(usize::try_from(number(&bytes[1..])).ok()?)?;
+            open_frame = Some(OpenFrame { start: renamed.len(), following });
+        }
+        if let Some(OpenFrame { start, .. }) = open_frame.take_if(|frame| pickle.len() <= frame.following) {
+            let length = u64::try_from(renamed.len() - start).ok()?.to_le_bytes();
+            renamed[start - length.len()..start].copy_from_slice(&length);
+        }
+        if matches!(token, Token::Stop) {
+            return Some(renamed);
+        }
+    }
+}
+
+/// A frame of a pickle that is being rewritten.
+struct OpenFrame {
+    /// Where its opcodes begin in the result, right after its length.
+    start: usize,
+    /// The number of bytes after it in the original.
+    following: usize,
 }
 
 #[derive(Clone, Copy)]
@@ -166,6 +207,7 @@ mod tests {
         #[test]
         fn any_bytes_are_scanned_without_a_panic(bytes: Vec<u8>) {
             scan(&bytes);
+            let _ = with_files_renamed(&bytes, &BTreeMap::new());
         }
     }
 }

@@ -59,7 +59,7 @@ impl Folder {
     pub(super) fn durability(&self) -> Durability {
         let of_markers = self.markers().map(Durability::of_marker).min().unwrap_or(Durability::Missing);
         match self.checkpoint.state {
-            _ if self.has_broken_marker || self.is_archived || self.has_hidden_part => Durability::Missing,
+            _ if self.has_broken_marker || self.is_archived || self.has_replaced_part => Durability::Missing,
             // The markers of another layout are also uploaded after their parts.
             _ if self.other_layout.is_some() => of_markers,
             CheckpointState::Incomplete | CheckpointState::Broken => Durability::Missing,

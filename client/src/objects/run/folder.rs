@@ -6,11 +6,11 @@
 //! finished save but no `.metadata` at its top. A *leftover* is a file of a failed save or an interrupted delete.
 
 use super::{
-    hidden::{HIDDEN, stays_in_cluster},
     layouts::finished_save,
     marks::Marks,
     names::{DELETING, METADATA, STAGE_SUFFIX, is_written_by_save, save_time, step_of},
     parts::RequiredPart,
+    replaced::{REPLACED, is_not_uploaded},
 };
 use crate::objects::types::{ObjectStat, Record};
 use quarry_wire::{
@@ -60,7 +60,7 @@ pub enum CheckpointState {
     /// A part is missing, replaced, truncated, expired or lost.
     Broken,
     /// The cluster does not have all of it, and the origin is down, was not asked, or has archived a part. Or only the
-    /// origin has `.metadata`, and an object that stays in the cluster hides one of its parts.
+    /// origin has `.metadata`, and the cluster has another object in the place of one of its parts.
     Unavailable,
 }
 
@@ -134,8 +134,8 @@ pub(super) struct Folder {
     pub(super) is_held: bool,
     /// Whether it needs an object that is only in an archive of the origin.
     pub(super) is_archived: bool,
-    /// Whether only the origin has its `.metadata`, and an object that stays in the cluster hides a part.
-    pub(super) has_hidden_part: bool,
+    /// Whether only the origin has its `.metadata`, and the cluster has another object in the place of a part.
+    pub(super) has_replaced_part: bool,
     pub(super) is_milestone: bool,
     /// Whether its `.metadata` names the parts. Otherwise half a copy would look complete.
     pub(super) is_verified: bool,
@@ -215,10 +215,10 @@ impl Facts {
         self.origin.as_ref().and_then(|origin| origin.get(key)).is_some_and(|listed| listed.is_archived)
     }
 
-    /// Whether only the origin has `marker`, and an object that stays in the cluster hides the origin's `part`.
-    fn is_hidden(&self, marker: &ObjectKey, part: &Part) -> bool {
+    /// Whether only the origin has `marker`, and the cluster has another object in the place of its `part`.
+    fn is_replaced(&self, marker: &ObjectKey, part: &Part) -> bool {
         self.visible(marker).is_some_and(|stat| stat.state.is_none())
-            && self.visible(&part.key).is_some_and(stays_in_cluster)
+            && self.visible(&part.key).is_some_and(is_not_uploaded)
             && self.origin.as_ref().is_some_and(|origin| origin.contains_key(&part.key))
     }
 
@@ -272,16 +272,16 @@ impl Facts {
         let mut is_cluster_only = false;
         let mut is_held = false;
         let mut is_archived = false;
-        let mut has_hidden_part = false;
+        let mut has_replaced_part = false;
         let mut in_cluster = true;
         let mut in_origin = true;
         let mut state = Complete;
         let mut detail = self.visible(metadata).map(|it| it.detail.clone()).unwrap_or_default();
         for part in [&Part::any(metadata.clone())].into_iter().chain(&parts) {
-            let places = if self.is_hidden(metadata, part) {
+            let places = if self.is_replaced(metadata, part) {
                 // The origin's checkpoint is intact. If it were called broken, a prune could delete it.
-                has_hidden_part = true;
-                Places { in_cluster: false, in_origin: false, fault: Some((Unavailable, HIDDEN)) }
+                has_replaced_part = true;
+                Places { in_cluster: false, in_origin: false, fault: Some((Unavailable, REPLACED)) }
             } else {
                 self.locate(part)
             };
@@ -345,7 +345,7 @@ impl Facts {
             is_cluster_only,
             is_held,
             is_archived,
-            has_hidden_part,
+            has_replaced_part,
             is_milestone: stated.is_milestone || filed.is_milestone,
             is_verified,
             is_ours: marker.is_some() || record.is_some(),
@@ -403,14 +403,14 @@ mod tests {
     }
 
     #[test]
-    fn the_origins_checkpoint_is_unavailable_while_an_object_that_stays_in_the_cluster_hides_a_part() {
+    fn the_origins_checkpoint_is_unavailable_while_the_cluster_has_another_object_for_a_part() {
         let with = |state, origin: &[&str]| judge(None, Some(Record::Object(stat(state, true))), Some(origin)).0;
-        for state in [Manual, Never, Conflict] {
+        for state in [Manual, Never, Pending, Conflict] {
             assert_eq!(with(state, &[METADATA, "a"]), Unavailable);
-            // This object hides nothing: it supplies a part that the origin lacks.
+            // This object replaces nothing: it supplies a part that the origin lacks.
             assert_eq!(with(state, &[METADATA]), Complete);
         }
-        assert_eq!(with(Pending, &[METADATA, "a"]), Complete);
+        assert_eq!(with(Expired, &[METADATA, "a"]), Unavailable);
         assert_eq!(with(Uploaded, &[METADATA, "a"]), Complete);
     }
 

@@ -34,9 +34,8 @@ fn lacks_a_marker(names: &[&str]) -> bool {
     let covered: BTreeSet<String> = names.iter().filter_map(|name| parts_prefix(name)).collect();
     let has_marker_at_top = covered.iter().any(|prefix| !prefix.contains('/'));
     names.iter().filter(|name| name.ends_with(PART_SUFFIX)).any(|part| {
-        let (folder, name) = split(part);
-        // A failed save in the usual layout may have left this part, before the step was saved in another one.
-        let is_of_other_save = folder.is_empty() && (!has_marker_at_top || name.contains(".save-"));
+        // A failed save in the usual layout may have left this part, before the step was saved in subfolders.
+        let is_of_other_save = split(part).0.is_empty() && !has_marker_at_top;
         !is_of_other_save && !is_covered(part, &covered)
     })
 }
@@ -79,6 +78,7 @@ mod tests {
         for names in [
             "__0_0.distcp .metadata.tmp extra.pt",
             "__1.metadata __1_0.distcp __10_0.distcp",
+            "__0.metadata __0_0.save-0123456789abcdef.distcp __1_0.save-fedcba9876543210.distcp",
             "model/.metadata model/__0_0.distcp optimizer/__0_0.distcp",
             "save-0123456789abcdef/model.safetensors",
             "eval.json",

@@ -7,7 +7,8 @@
 //! | `marks` | the marks of milestones and of the best model |
 //! | `contents` | the files that the bytes of a `.metadata` refer to |
 //! | `parts` | deciding whether an object is the part that a marker requires |
-//! | `hidden` | finding a part of the origin's checkpoint that an object in the cluster hides |
+//! | `replaced` | the same for a marker that only the origin has, which names no versions |
+//! | `plan` | the order of the copies or deletes of one call |
 //! | `layouts` | recognising finished saves that have no `.metadata` |
 //! | `scanner` | collecting what the shards and the origin have in a folder |
 //! | `folder` | deciding from those facts whether a checkpoint loads, and from where |
@@ -22,19 +23,20 @@
 //! | `persist` | uploading one checkpoint on request |
 //! | `markers` | the list of objects that must be uploaded before a marker |
 
-mod contents;
+pub(super) mod contents;
 mod durability;
 mod folder;
 mod foreign;
 mod handle;
-pub(super) mod hidden;
 mod layouts;
 pub(super) mod markers;
 pub(super) mod marks;
 pub(super) mod names;
 pub(super) mod parts;
 mod persist;
+pub(super) mod plan;
 mod prune;
+pub(super) mod replaced;
 mod resume;
 mod retention;
 mod rewind;

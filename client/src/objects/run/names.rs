@@ -106,9 +106,14 @@ pub fn with_save_time(metadata: Metadata, saved: SystemTime) -> Metadata {
 pub(super) fn is_written_by_save(name: &str) -> bool {
     match name.split_once('/') {
         Some((folder, _)) => is_save_id(folder),
-        None if is_mark(name) => true,
+        None if is_mark(name) || is_notice(name) => true,
         None => [PART_SUFFIX, ".metadata.tmp", ".metadata.waiting"].iter().any(|end| name.ends_with(end)),
     }
+}
+
+/// Whether `name` is that of the empty file by which a save announces the delete of a leftover.
+fn is_notice(name: &str) -> bool {
+    name.strip_suffix(".removed").and_then(|part| part.rsplit('.').next()).is_some_and(is_save_id)
 }
 
 /// Whether `prefix` is the result of [`Run::key`](super::Run::key), and `key` lies in the folder of another step.
@@ -137,6 +142,7 @@ mod tests {
         for name in ["__0_0.distcp", ".metadata.tmp", "__3.metadata.tmp", "save-0123456789abcdef/inner/weights"] {
             assert!(is_written_by_save(name), "{name}");
         }
+        assert!(is_written_by_save("__0_0.save-0123456789abcdef.removed") && !is_written_by_save("rows.removed"));
         for name in ["model.safetensors", "__0.metadata", "save-final/weights", "other/step-1/__0_0.distcp"] {
             assert!(!is_written_by_save(name), "{name}");
         }

@@ -71,7 +71,7 @@ impl Retention {
             CheckpointState::Complete => by_step.need_for(folder).or_else(|| by_time.need_for(folder)),
             _ if Some(folder.checkpoint.step) >= highest => Some("no later step is complete"),
             CheckpointState::Unavailable if folder.is_archived => Some("the origin has archived it"),
-            CheckpointState::Unavailable if folder.has_hidden_part => Some("an object in the cluster hides a part"),
+            CheckpointState::Unavailable if folder.has_replaced_part => Some("it is whole in the origin"),
             CheckpointState::Unavailable => Some("only the origin can show whether it is complete"),
             _ if !folder.is_ours => Some(NOT_OURS),
             // Most of it may be intact, and no later step replaces it.
@@ -205,7 +205,7 @@ mod tests {
                 is_uploading: kind == 'p',
                 is_cluster_only: false,
                 is_archived: false,
-                has_hidden_part: false,
+                has_replaced_part: false,
                 is_held: kind == 'h',
                 is_milestone: kind == 'm',
                 is_verified: kind != 'g',

@@ -62,9 +62,9 @@ class Files(Base):
 
     def _open_to_read(self, entry: Entry, block_size: int | None, options: dict[str, Any]) -> ReadFile:
         file = ReadFile(self, entry, block_size, options)
-        # Every rank opens the marker. Only one that the cluster does not have can have a hidden shard.
+        # Every rank opens the marker. Only one that the cluster does not have lacks the versions of its shards.
         if file.details["state"] is None and is_marker(entry.key) and is_torch(self._caller):
-            complete(_checkpoints.check_not_hidden(entry))
+            complete(_checkpoints.check_not_replaced(entry))
         if entry.name == METADATA and is_torch(self._caller):
             _outage.note_marker(entry, exists=True)
             # Any other program may load an earlier step only to evaluate it.

@@ -15,7 +15,7 @@ from fsspec.asyn import sync
 
 from ..._core.calls import Steps, complete, complete_async
 from ...errors import InvalidArgumentError
-from .. import _outage
+from .. import _outage, _saves
 from .._callers import is_torch, reported_to_trainer
 from .._entry import Details, Entry, folder_details, namespace_names
 from .._names import is_marker
@@ -30,10 +30,10 @@ class Listings(Base):
 
     def exists(self, path: str, **options: Any) -> bool:
         """Returns whether `path` is an object or a folder. An outage raises, instead of hiding a file."""
-        # Torch asks only in order to warn. The answer need not wait for an origin that is away, since no put does.
+        # Torch asks in order to warn or to replace. The answer need not wait for an absent origin, since no put does.
         if is_marker(os.fspath(path)) and is_torch(self._caller):
             with reported_to_trainer(self._caller, path), suppress(FileNotFoundError):
-                return bool(complete(_outage.stat_for_write(complete(self._locate(path)))))
+                return bool(complete(_saves.has_marker(complete(self._locate(path)))))
         return bool(sync(self.loop, self._exists, path, **options))
 
     # The base class returns False for any error. A trainer would then delete a complete checkpoint as abandoned.

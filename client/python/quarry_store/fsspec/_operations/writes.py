@@ -15,9 +15,8 @@ from fsspec.callbacks import DEFAULT_CALLBACK
 
 from ..._core.calls import complete, complete_async, in_thread
 from .. import _rules, _saves, _writing
-from .._callers import is_torch, reported_to_trainer
+from .._callers import is_opening_file, is_torch, reported_to_trainer
 from .._checkpoints import Parts
-from .._names import is_marker
 from .._plan import Pair, Plan, plan_put
 from .base import Base
 
@@ -25,9 +24,9 @@ from .base import Base
 class Writes(Base):
     async def _pipe(self, path: Any, value: Any = None, **options: Any) -> list[None]:
         values = dict(path) if isinstance(path, Mapping) else {os.fspath(path): value}
-        for are_markers in (False, True):
-            if some := {name: data for name, data in values.items() if is_marker(os.fspath(name)) == are_markers}:
-                await super()._pipe(some, **options)
+        plan = Plan([Pair(name, self._strip_protocol(name)) for name in values])
+        at_once = options.pop("batch_size", None)
+        await self._markers_last(lambda it: self._pipe_file(it.source, values[it.source], **options), plan, at_once)
         return [None] * len(values)
 
     async def _pipe_file(self, path: str, value: Any, mode: str = "overwrite", **options: Any) -> None:
@@ -55,7 +54,7 @@ class Writes(Base):
             callback.relative_update(1)
 
         watches = await self._watch_targets(plan)
-        await self._markers_last(upload, plan.pairs)
+        await self._markers_last(upload, plan)
         await complete_async(_rules.warn_after_copy(watches))
 
     async def _put_file(
@@ -84,7 +83,7 @@ class Writes(Base):
         with reported_to_trainer(self._caller, path):
             sync(self.loop, self._makedirs, path, exist_ok)
             # Each rank of a save calls this before it writes.
-            if self._strip_protocol(path) and is_torch(self._caller):
+            if self._strip_protocol(path) and is_torch(self._caller) and not is_opening_file():
                 complete(_saves.begin(complete(self._locate(path))))
 
     async def _makedirs(self, path: str, exist_ok: bool = False) -> None:
