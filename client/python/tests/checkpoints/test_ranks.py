@@ -151,7 +151,8 @@ def test_ranks_save_by_url_over_the_leftovers_of_a_failed_save(site: Site, two: 
     run.objects.put(f"{run.key(1)}/__1_0.save-0123456789abcdef.distcp", b"an earlier leftover", wait_for_origin=True)
     two.run(save_to_url, site.cluster.file, url, False)
     run.persist(1, 120)
-    assert len(names := site.in_origin(run, 1)) == len(list(run.objects.list())) == 3
+    names = site.in_origin(run, 1)
+    assert len(names) == len(list(run.objects.list())) == 3
     check_with_stock_torch(site.store, names, 1)
 
 
