@@ -50,15 +50,12 @@ def await_uploads_beside(named: list[Entry], removed: list[Entry], timeout: floa
     for root, keys in _by_namespace(removed):
         targets = keys + [entry.key for entry in named if entry.objects.name == root.objects.name]
         call = Rules.before_removal(root.objects._native, targets, keys, 0 if _outage.is_away(root) else timeout)
-        may_delete, message = yield from step(call)
-        if not may_delete:
+        if message := (yield from step(call)):
             path = root.at_key(min(keys)).path
             if overwrites:
                 raise OSError(errno.EBUSY, f"nothing is deleted: {message}", path)
             warn(f"nothing is deleted, and {path} stays until you repeat the rm: {message}")
             return False
-        if message:
-            warn(message)
     return True
 
 

@@ -10,7 +10,6 @@ use super::{
     names::{is_written_by_save, split, step_folder_of},
     pause_after,
     successors::{await_successors, removed_steps},
-    url_of,
 };
 use crate::{
     boxed,
@@ -33,8 +32,6 @@ use tokio::time::{Instant, sleep};
 
 /// The default wait of a recursive `rm`. A trainer's other ranks time out if one of them waits much longer.
 pub const REMOVAL_TIMEOUT: Duration = Duration::from_secs(600);
-/// A recursive `rm` examines this many objects beside its targets, whose parent may be a whole data set.
-const NEIGHBOURS_MAX: usize = 20_000;
 const NOTICE_AFTER: Duration = Duration::from_secs(2);
 
 /// The waits for uploads that precede the deletes of one call.
@@ -49,14 +46,10 @@ pub struct UploadWait {
 struct Survey {
     /// The due uploads of the objects that stay.
     due: Vec<ObjectStat>,
-    /// The number of objects that stay.
-    neighbours: usize,
     /// The number of removed objects whose upload mode keeps them out of the origin.
     removed_in_cluster: usize,
     /// The removed objects that are neither uploaded nor being uploaded.
     unsent: Vec<ObjectKey>,
-    /// The folder in which the listing has reached its limit.
-    cut_in: Option<String>,
 }
 
 impl UploadWait {
@@ -86,39 +79,33 @@ impl UploadWait {
 
     /// Waits before a recursive `rm` of the paths `targets`, which cover `keys`, for the uploads in their parents.
     ///
-    /// Returns a warning if the parents have too many objects to examine.
-    ///
     /// # Errors
     /// As for [`for_uploads`](Self::for_uploads), unless the origin has none of `keys` and is receiving none. The keys
     /// must then stay.
     #[boxed]
-    pub async fn before_removal(&self, targets: &[String], keys: &[String]) -> Result<Option<String>, ObjectError> {
+    pub async fn before_removal(&self, targets: &[String], keys: &[String]) -> Result<(), ObjectError> {
         let removed = without_folders(keys);
         if self.objects.options.cluster_only || are_in_steps(&removed, keys) {
-            return Ok(None);
+            return Ok(());
         }
 
         let parents = parents(targets);
-        let survey = self.survey(&parents, &removed, NEIGHBOURS_MAX).await?;
+        let survey = self.survey(&parents, &removed).await?;
         if survey.removed_in_cluster == removed.len() {
-            return Ok(None);
+            return Ok(());
         }
         if let Err(error) = self.for_uploads(survey.due).await {
             // The saves that an origin refuses must still rotate, or they would fill the journals.
             let is_harmless = self.are_only_in_cluster(&parents, &removed).await.unwrap_or(false);
-            return if is_harmless { Ok(None) } else { Err(error) };
+            return if is_harmless { Ok(()) } else { Err(error) };
         }
-
-        Ok(survey.cut_in.map(|folder| {
-            let url = url_of(&self.objects, &folder);
-            format!("the delete has waited only for uploads among the first {NEIGHBOURS_MAX} objects in {url}")
-        }))
+        Ok(())
     }
 
     /// Whether the origin has none of `removed`, which lie in `folders`, and is receiving none.
     #[boxed]
     async fn are_only_in_cluster(&self, folders: &[&str], removed: &BTreeSet<&str>) -> Result<bool, ObjectError> {
-        let Survey { unsent, .. } = self.survey(folders, removed, NEIGHBOURS_MAX).await?;
+        let Survey { unsent, .. } = self.survey(folders, removed).await?;
         if unsent.len() < removed.len() {
             return Ok(false);
         }
@@ -147,7 +134,7 @@ impl UploadWait {
         self.for_successors(keys).await?;
 
         let removed = keys.iter().map(String::as_str).collect();
-        let Survey { mut due, removed_in_cluster, .. } = self.survey(&[folder], &removed, usize::MAX).await?;
+        let Survey { mut due, removed_in_cluster, .. } = self.survey(&[folder], &removed).await?;
         if removed_in_cluster == removed.len() {
             return Ok(());
         }
@@ -163,7 +150,7 @@ impl UploadWait {
     /// # Errors
     /// [`ObjectError::Call`] if a shard does not answer.
     pub async fn due_in(&self, folder: &str) -> Result<Vec<ObjectStat>, ObjectError> {
-        Ok(self.survey(&[folder], &BTreeSet::new(), usize::MAX).await?.due)
+        Ok(self.survey(&[folder], &BTreeSet::new()).await?.due)
     }
 
     /// Waits until each of these versions is uploaded, replaced or deleted. It starts no upload.
@@ -225,8 +212,8 @@ impl UploadWait {
         Ok(unfinished)
     }
 
-    /// Lists `folders` in the cluster, until it has seen `limit` objects that are not `removed`.
-    async fn survey(&self, folders: &[&str], removed: &BTreeSet<&str>, limit: usize) -> Result<Survey, ObjectError> {
+    /// Lists `folders` in the cluster. Any of their objects may be the new checkpoint, so the listing has no limit.
+    async fn survey(&self, folders: &[&str], removed: &BTreeSet<&str>) -> Result<Survey, ObjectError> {
         let mut survey = Survey::default();
         if self.objects.policy().origin.is_none() {
             return Ok(survey);
@@ -236,9 +223,6 @@ impl UploadWait {
         for folder in folders {
             let mut after = None;
             loop {
-                if survey.neighbours >= limit {
-                    return Ok(Survey { cut_in: Some((*folder).to_owned()), ..survey });
-                }
                 let page = cluster.list(*folder, after.as_ref(), usize::MAX).await?;
                 survey.add(page.entries, removed);
                 after = page.after;
@@ -255,7 +239,6 @@ impl Survey {
     fn add(&mut self, listed: Vec<ObjectStat>, removed: &BTreeSet<&str>) {
         for stat in listed {
             if !removed.contains(stat.key.as_str()) {
-                self.neighbours += 1;
                 if may_arrive(&stat) || stat.state == Some(UploadState::Failed) {
                     self.due.push(stat);
                 }

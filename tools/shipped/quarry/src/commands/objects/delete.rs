@@ -10,7 +10,6 @@ use crate::{
             listing::{Listing, left_out_failure},
             markers::{Left, Removal},
             metadata::{Row, report},
-            warn,
             watches::{Watches, judge_wait, upload_wait},
         },
         values::{close, remove::Scope, tally::missing},
@@ -169,9 +168,6 @@ async fn await_uploads(
     let targets: Vec<String> = scopes.iter().map(|scope| String::from_utf8_lossy(&scope.folder).into_owned()).collect();
 
     let waited = tokio::try_join!(wait.for_successors(&keys), wait.before_removal(&targets, &keys));
-    if let Ok(((), Some(warning))) = &waited {
-        warn(warning, format);
-    }
     judge_wait(waited.map(drop), args.no_wait, format)
 }
 
