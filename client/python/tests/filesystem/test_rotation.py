@@ -100,6 +100,18 @@ def test_a_sync_does_not_wait_for_what_it_replaces_or_only_adds(slow: Objects, t
         assert quarry(f"sync --delete {tmp_path} quarry://{slow.name}/other") == ""
 
 
+def test_a_sync_deletes_the_shards_of_a_replaced_step_after_the_new_marker_has_arrived(
+    slow: Objects, cluster: LocalCluster, tmp_path: Path
+) -> None:
+    slow.put("steps/step-1/__0_0.old.distcp", b"old", wait_for_origin=True)
+    slow.put("steps/step-1/.metadata", b"old", wait_for_origin=True)
+    write(tmp_path / "step-1/__0_0.new.distcp", b"new")
+    write(tmp_path / "step-1/.metadata", bytes(128 << 10))
+    with changes(cluster.origin_folder / slow.name / "steps", ["step-1"]) as seen:
+        quarry(f"sync --delete {tmp_path} quarry://{slow.name}/steps")
+    assert seen == ["+step-1/__0_0.new.distcp", "+step-1/.metadata", "-step-1/__0_0.old.distcp"]
+
+
 def test_a_pointer_stays_if_another_copy_fails(mutable: Objects, tmp_path: Path) -> None:
     mutable.put("latest", b"1")
     write(tmp_path / "latest", b"2")

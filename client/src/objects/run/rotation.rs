@@ -138,9 +138,11 @@ impl UploadWait {
         if removed_in_cluster == removed.len() {
             return Ok(());
         }
-        // The origin has a step that stays, but its pointer may still name a removed one.
+        // The origin has a step that stays, but its pointer may still name a removed one. In a step that is replaced, the
+        // origin's marker needs the removed parts until the new one arrives.
         if are_in_steps(&removed, keys) {
-            due.retain(|stat| step_folder_of(stat.key.as_str()).is_none());
+            let changed: BTreeSet<&str> = removed.iter().copied().filter_map(step_folder_of).collect();
+            due.retain(|stat| step_folder_of(stat.key.as_str()).is_none_or(|step| changed.contains(step)));
         }
         self.for_uploads(due).await
     }

@@ -11,7 +11,7 @@ use crate::commands::objects::{
 use futures::{StreamExt as _, stream};
 use quarry_client::{
     Deletion, NAMED_MAX, ObjectKey, ObjectOptions, ObjectStat, Objects, UploadState, Version,
-    rules::{MarkerPlan, marker_ttl},
+    rules::{MarkerPlan, marker_ttl, parts_prefix},
 };
 use quarry_tools_common::exit::{Code, Failure, Format};
 use std::{
@@ -168,6 +168,11 @@ impl Markers {
         Ok(())
     }
 
+    /// Whether `key` is a marker of PyTorch, and the command deletes files that may be its present parts.
+    pub(crate) fn has_surplus_parts(&self, key: &ObjectKey) -> bool {
+        parts_prefix(key.as_str()).is_some_and(|prefix| self.surplus.iter().any(|it| it.as_str().starts_with(&prefix)))
+    }
+
     /// Whether the destination's marker `found` names an object that is replaced or gone, or will be.
     pub(crate) async fn is_outdated(
         &self,
@@ -177,6 +182,11 @@ impl Markers {
     ) -> Result<bool, Failure> {
         if !found.is_marker || naming.parts.is_empty() {
             return Ok(false);
+        }
+        // Behind a marker that is not uploaded, the origin may still have the one that it has replaced.
+        let stays_in_cluster = matches!(found.state, Some(UploadState::Manual | UploadState::Never));
+        if stays_in_cluster && objects.overwrites() && self.has_surplus_parts(&found.key) {
+            return Ok(true);
         }
         let mut list = objects.named_by(&found.key).await?.unwrap_or_default();
         list.retain(|(key, version)| naming.parts.get(key) != Some(version));

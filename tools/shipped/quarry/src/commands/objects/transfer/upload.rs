@@ -8,7 +8,9 @@ use crate::commands::objects::{
     transfer::{Copied, Step, Transfers, compare, compare::Hasher, existing::confirm},
 };
 use futures::future::OptionFuture;
-use quarry_client::{ObjectError, ObjectKey, ObjectOptions, ObjectStat, Objects, UploadState, rules::with_save_time};
+use quarry_client::{
+    ObjectError, ObjectKey, ObjectOptions, ObjectStat, Objects, UploadMode, UploadState, rules::with_save_time,
+};
 use quarry_tools_common::exit::{Code, Failure};
 use quarry_wire::object::is_content_type;
 use std::sync::atomic::Ordering;
@@ -44,12 +46,17 @@ impl Transfers {
                 Some(stat) if self.dry_run => {
                     return Ok(Copied { bytes: stat.length, stat, source: None, already: false });
                 }
-                Some(_) => {
+                Some(stat) => {
                     if let Some(rotation) = &self.rotation {
                         rotation.before_change(step.job).await?;
                     }
                     // The markers that name the old object must go before it is replaced.
                     self.markers.release(step.job).await?;
+                    // The origin keeps a replaced marker until the new one is uploaded, and must not lose its parts first.
+                    let upload = self.requested.upload.unwrap_or_else(|| objects.policy().upload);
+                    if upload != UploadMode::Auto && self.markers.has_surplus_parts(key) {
+                        delete_marker(objects, &stat).await?;
+                    }
                 }
                 None if self.dry_run => return Err(failure),
                 None => {}
