@@ -3,20 +3,25 @@
 import fnmatch
 import re
 import tempfile
-from dataclasses import dataclass, field, fields
+from contextlib import nullcontext
+from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 from posixpath import basename, dirname
 from types import SimpleNamespace
+from typing import Any, Literal
 
 import torch
 import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint.fsspec_filesystem import FsspecWriter
 
 from losses.oracle import LEFTOVER, MARKER, STEP, Intent, Reading
-from losses.world import SLOW_BYTES_PER_SECOND, TIMEOUT, TTL, CommandError, World, key_of, place_of
+from losses.world import SLOW_BYTES_PER_SECOND, TIMEOUT, TIMEOUT_IN_OUTAGE, TTL, CommandError, World, key_of, place_of
 from quarry_store.dcp import QuarryWriter, load_latest
 from quarry_store.huggingface import QuarryCallback
 from support import payload
+
+SHARD = "SHARD"
+"""Stands for the first shard of a folder, whose name each save draws anew."""
 
 _WEIGHT_BYTES = 64
 _BALLAST_BYTES = int(2 * TTL * SLOW_BYTES_PER_SECOND)
@@ -28,6 +33,14 @@ action = dataclass(frozen=True, repr=False)
 class Action:
     outage: bool = field(default=False, kw_only=True)
     """The origins are away when the call begins."""
+
+    @property
+    def meets_outage(self) -> bool:
+        return self.outage
+
+    def with_shard_names(self, now: Reading) -> "Action":
+        paths = {name: it for name, it in vars(self).items() if isinstance(it, str) and basename(it) == SHARD}
+        return replace(self, **{name: _first_shard(now, dirname(it)) for name, it in paths.items()})
 
     def intent(self, now: Reading, data: bytes) -> Intent:
         """`data` is what the step writes, if it writes. No other step has the same."""
@@ -44,6 +57,11 @@ class Action:
         return f"{type(self).__name__}({', '.join(required + given)})"
 
 
+def _first_shard(now: Reading, folder: str) -> str:
+    shards = (it for it in now.files if dirname(it) == folder and it.endswith(".distcp"))
+    return min(shards, default=f"{folder}/__0_0.distcp")
+
+
 def data_of(index: int) -> bytes:
     return payload(index, _WEIGHT_BYTES)
 
@@ -57,6 +75,12 @@ class Save(Action):
     keep_last: int | None = None
     large: bool = False
     """A slow origin needs longer than the TTL for it."""
+    fault: Literal["death", "outage"] | None = None
+    """What happens between the shards and the marker. The callback has no such point."""
+
+    @property
+    def meets_outage(self) -> bool:
+        return self.outage or self.fault == "outage"
 
     def intent(self, now: Reading, data: bytes) -> Intent:
         saves = {self.folder: data}
@@ -68,13 +92,17 @@ class Save(Action):
         if self.keep_last:
             doomed |= _prunable(now, dirname(self.folder), self.keep_last, {self.folder: number_of(self.folder)})
         intent = Intent(saves=saves, may_delete=doomed, has_ttl=self.ttl, is_replacement=self.via == "url-replace")
-        if self.outage:
-            intent.may_hide = {path for path in now.within(self.folder) if now[path].state is None}
+        intent.skips_upload = number_of(self.folder) % (self.persist_every or 1) != 0
+        if self.meets_outage:
+            # No other file of a save has the name that another save gives it.
+            intent.may_hide = {it for it in now.within(self.folder) if MARKER.fullmatch(it) and now[it].state is None}
+            intent.overwrites_hidden = intent.is_replacement
         return intent
 
     def perform(self, world: World, intent: Intent) -> None:
         run, step = dirname(self.folder), number_of(self.folder)
-        options = {"persist_every": self.persist_every, "ttl": TTL if self.ttl else None, "timeout": world.timeout}
+        timeout = TIMEOUT_IN_OUTAGE if self.meets_outage else world.timeout
+        options = {"persist_every": self.persist_every, "ttl": TTL if self.ttl else None, "timeout": timeout}
         for folder, weights in intent.saves.items():
             contents = {"weights": weights, "ballast": bytes(_BALLAST_BYTES if self.large else 1)}
             if self.via == "callback":
@@ -89,10 +117,23 @@ class Save(Action):
             elif place_of(folder) == "disk":
                 writer = dcp.FileSystemWriter(world.url(folder), sync_files=False)
             else:
-                replaces = self.via == "url-replace"
-                writer = FsspecWriter(world.url(folder), replace_checkpoints=replaces, **world.fs_options)
+                fs_options = world.fs_options | {"timeout": timeout, "replace_checkpoints": self.via == "url-replace"}
+                writer = FsspecWriter(world.url(folder), **fs_options)
+            if self.fault:
+                self._disturb_finish(world, writer)
             state = {name: torch.frombuffer(bytearray(it), dtype=torch.uint8) for name, it in contents.items()}
             dcp.save(state, storage_writer=writer, no_dist=True, use_collectives=self.via != "url-ranks")
+
+    def _disturb_finish(self, world: World, writer: dcp.StorageWriter) -> None:
+        finish = writer.finish
+
+        def disturbed(*arguments: Any, **keywords: Any) -> None:
+            if self.fault == "death":
+                raise InterruptedError("the job dies before its marker")
+            with nullcontext() if self.outage else world.outage():
+                finish(*arguments, **keywords)
+
+        writer.finish = disturbed
 
 
 @action
@@ -103,22 +144,26 @@ class Write(Action):
     path: str
     wait: bool = False
     large: bool = False
+    never: bool = False
+    ttl: bool = False
 
     def intent(self, now: Reading, data: bytes) -> Intent:
         if self.large:
             data += bytes(_BALLAST_BYTES)
         if self.via == "foreign":
             return Intent(writes={} if now.within(self.path) else {self.path: _foreign(self.path) + data})
-        return Intent(writes={self.path: data}, uploads={self.path} if self.wait else set(), is_by_name=True)
+        intent = Intent(writes={self.path: data}, is_by_name=True, has_ttl=self.ttl, skips_upload=self.never)
+        return replace(intent, uploads={self.path}) if self.wait else intent
 
     def perform(self, world: World, intent: Intent) -> None:
+        options = _put_options(self.never, self.ttl) | {"wait_for_origin": self.wait}
         for path, data in intent.writes.items():
             if self.via == "foreign":
                 _write(world, Path(world.home(path)), data)
             elif self.via == "python":
-                world.objects(path).put(key_of(path), data, wait_for_origin=self.wait, timeout=world.timeout)
+                world.objects(path).put(key_of(path), data, timeout=world.timeout, **options)
             elif self.via == "fsspec":
-                world.fs.pipe_file(world.url(path), data, wait_for_origin=self.wait)
+                world.fs.pipe_file(world.url(path), data, **options)
             else:
                 world.site.s3.put_object(**world.s3_name(path), Body=data)
 
@@ -154,9 +199,11 @@ class Copy(Action):
             is_by_name=self.via == "gateway" or list(copies) == [self.source],
             is_by_gateway=self.via == "gateway",
             has_ttl=self.ttl,
+            skips_upload=self.never,
+            overwrites_hidden=True,
         )
-        # The file system warns of an outage only in its first call, and later ones do not ask the origin.
-        if self.outage and self.via.startswith("fsspec"):
+        # The gateway's timeout outlasts the outage.
+        if self.outage and self.via != "gateway":
             intent.may_hide = {path for path in intent.targets if now[path].state is None}
         return intent
 
@@ -170,11 +217,8 @@ class Copy(Action):
         if not intent.copies:
             raise FileNotFoundError(self.source)
         if self.via == "gateway":
-            # This is what `aws s3 cp` and `aws s3 mv` send.
             for source, (target,) in intent.copies.items():
-                world.site.s3.copy_object(**world.s3_name(target), CopySource=world.s3_name(source))
-                if intent.is_move:
-                    world.site.s3.delete_object(**world.s3_name(source))
+                self._through_gateway(world, source, target, intent.is_move)
         elif self.via == "command":
             sources, target = map(world.url, self._roots(intent.copies)), world.url(self.target)
             paths = [*sources, f"{target}/"] if self.source.endswith("*") else ["-T", *sources, target]
@@ -185,6 +229,18 @@ class Copy(Action):
 
     def _flags(self) -> dict[str, object]:
         return {"upload": self.never and "never", "ttl": self.ttl and f"{TTL * 1000:.0f}ms"}
+
+    def _through_gateway(self, world: World, source: str, target: str, is_move: bool) -> None:
+        """Sends what `aws s3 cp`, `aws s3 mv` and rclone send."""
+        if place_of(source) == "disk":
+            file = Path(world.home(source))
+            world.site.s3.put_object(**world.s3_name(target), Body=file.read_bytes())
+            if is_move:
+                file.unlink()
+        else:
+            world.site.s3.copy_object(**world.s3_name(target), CopySource=world.s3_name(source))
+            if is_move:
+                world.site.s3.delete_object(**world.s3_name(source))
 
     def _through_fsspec(self, world: World, intent: Intent) -> None:
         source, target = world.url(self.source), world.url(self.target)
@@ -203,8 +259,7 @@ class Copy(Action):
             call = world.fs.put
         elif place_of(self.target) == "disk":
             call = world.fs.get
-        options = ({"upload": "never"} if self.never else {}) | ({"ttl": TTL} if self.ttl else {})
-        call(*paths, recursive=True, **options)
+        call(*paths, recursive=True, **_put_options(self.never, self.ttl))
 
 
 @action
@@ -258,6 +313,48 @@ class Delete(Action):
             options = {"include_origin_only": self.origin_only, "timeout": world.timeout}
             world.objects(self.path).delete_prefix(f"{key_of(self.path)}/", **options)
             world.objects(self.path).delete(key_of(self.path), **options)
+
+
+@action
+class Tidy(Action):
+    """Deletes what failed saves and copies have left in the cluster, key by key. That must harm no checkpoint."""
+
+    via: str
+    folder: str
+
+    def intent(self, now: Reading, data: bytes) -> Intent:
+        left = {it for it in now.within(self.folder) if LEFTOVER.search(it) and now[it].state not in (None, "uploaded")}
+        return Intent(may_delete=left.difference(*(it.files for it in now.checkpoints.values())))
+
+    def perform(self, world: World, intent: Intent) -> None:
+        for path in sorted(intent.may_delete):
+            if self.via == "command":
+                world.quarry("rm", world.url(path))
+            elif self.via == "fsspec":
+                world.fs.rm_file(world.url(path))
+            elif self.via == "gateway":
+                world.site.s3.delete_object(**world.s3_name(path))
+            else:
+                world.objects(path).delete(key_of(path), timeout=world.timeout)
+
+
+@action
+class Upload(Action):
+    """Persists the keys of a file or a folder, whichever save has left them."""
+
+    via: str
+    path: str
+
+    def intent(self, now: Reading, data: bytes) -> Intent:
+        return Intent(uploads={it for it in now.within(self.path) if now[it].state is not None})
+
+    def perform(self, world: World, intent: Intent) -> None:
+        if not intent.uploads:
+            raise FileNotFoundError(self.path)
+        if self.via == "command":
+            world.quarry("persist", *map(world.url, sorted(intent.uploads)))
+        else:
+            world.objects(self.path).persist(map(key_of, sorted(intent.uploads)), world.timeout)
 
 
 @action
@@ -397,6 +494,10 @@ class Wait(Action):
 
     def perform(self, world: World, intent: Intent) -> None:
         pass
+
+
+def _put_options(never: bool, ttl: bool) -> dict[str, Any]:
+    return ({"upload": "never"} if never else {}) | ({"ttl": TTL} if ttl else {})
 
 
 def _foreign(path: str) -> bytes:

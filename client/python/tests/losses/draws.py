@@ -7,6 +7,7 @@ from posixpath import basename, dirname
 from typing import TypeVar
 
 from losses.actions import (
+    SHARD,
     Action,
     Clear,
     Copy,
@@ -19,6 +20,8 @@ from losses.actions import (
     Rewind,
     Save,
     Sync,
+    Tidy,
+    Upload,
     Wait,
     Write,
     number_of,
@@ -30,6 +33,7 @@ T = TypeVar("T")
 _RUNS = ["run2", "run/old", "run/step-1/eval", "run/step-2/eval", "r ü+%20#&=", "-run.", "2024/run"]
 _FILES = ["model.pt", "model.pt", "logs/eval.json", "a b+%2F#ü", "w[0].bin", "w0.bin", "*", "__1_0.distcp", ".hidden"]
 _SAVES = ["writer", "writer", "callback", "url", "url", "url-replace", "url-ranks", "url-split"]
+_DELETES = ["command", "python", "fsspec", "gateway"]
 _COPIES = ["command", "command", "fsspec", "fsspec-list", "fsspec-files", "gateway"]
 
 
@@ -58,7 +62,11 @@ class _Draws:
         self._saves = self._random.sample(_SAVES, self._any(1, 2, 3))
         self._copies = self._random.sample(_COPIES, 3)
         self._skips = self._any(0, 0.5, 1, 1)
-        self._outages = self._any(0, 0, 0, 0.2)
+        self._outages = self._any(0, 0, 0.2)
+        # Independent draws would rarely bring all hazards together.
+        if self._chance(0.25):
+            self._spaces["a"] = Space("x", overwrite=True, ttl=True, slow=True)
+            self._copies[0], self._outages = "gateway", 0.2
         self._steps: list[str] = []
         """The folders that are likely to be steps."""
 
@@ -66,8 +74,11 @@ class _Draws:
         weights = {self._save: 5, self._write: 3, self._transfer: 7, self._delete: 1, self._manage: 5, self._idle: 2}
         # A loss often needs several calls of one kind, which even shares would rarely draw.
         shares = [it * self._any(0.2, 1, 3) for it in weights.values()]
-        kinds = [self._save] * 3 + self._random.choices(list(weights), shares, k=9)
-        actions = [self._disturb(kind()) for kind in kinds]
+        if self._outages and self._spaces["a"].origin and self._chance(0.6):
+            actions = self._clash_in_outage()
+        else:
+            actions = [self._disturb(self._save()) for _ in range(3)]
+        actions += [self._disturb(kind()) for kind in self._random.choices(list(weights), shares, k=9)]
         if self._chance(0.3):
             actions += map(self._disturb, self._rotation())
         return History(self._spaces["a"], self._spaces["b"], actions)
@@ -83,7 +94,26 @@ class _Draws:
         return replace(space, slow=self._chance(0.4), manual=self._chance(0.15)) if origin else space
 
     def _disturb(self, action: Action) -> Action:
+        if isinstance(action, Save) and action.via != "callback" and self._chance(self._outages):
+            action = replace(action, fault=self._any("death", "outage"))
         return replace(action, outage=self._chance(self._outages) and not isinstance(action, Wait))
+
+    def _clash_in_outage(self) -> list[Action]:
+        """A rebuilt cluster writes a step that only its origin has, while the origin is away."""
+        step = "a/run/step-2"
+        self._steps.append(step)
+        if self._chance(0.3):
+            # Torch gives the shards of all local saves the same names.
+            old, new = "disk/old/step-2", "disk/new/step-2"
+            first = [Save("url", old), Save("url", new), Copy("command", old, step)]
+            second = Copy(self._any(*self._copies), new, step, outage=True)
+        else:
+            first, via = [Save(self._any(*self._saves), step)], self._any(*self._saves)
+            fault = None if via == "callback" else self._any(None, None, "death", "outage")
+            second = Save(via, step, large=self._chance(0.2), fault=fault, outage=fault != "outage")
+        repeat = self._disturb(Save(self._any(*self._saves), step))
+        remedy = self._any(Tidy(self._any(*_DELETES), step), Upload(self._any("command", "python"), step), repeat)
+        return [*first, Upload("python", step), Clear("a"), second, remedy]
 
     def _run(self) -> str:
         return f"{self._any('a', 'a', 'b', 'b', 'disk')}/{self._any(*self._runs)}"
@@ -120,11 +150,16 @@ class _Draws:
         has_origin = self._spaces[place_of(path)].origin is not None
         if place_of(path) == "disk" or (has_origin and self._chance(0.4)):
             return Write("foreign", path)
-        via = self._any("python", "fsspec", "gateway")
-        return Write(via, path, wait=has_origin and via != "gateway" and self._chance(0.3))
+        large = self._spaces[place_of(path)].slow and self._chance(0.4)
+        write = Write(self._any("python", "fsspec", "gateway"), path, large=large)
+        if write.via == "gateway":
+            return write
+        if self._chance(0.15):
+            return replace(write, never=True, ttl=self._chance(0.3))
+        return replace(write, wait=has_origin and self._chance(0.3), ttl=self._chance(0.2))
 
     def _transfer(self) -> Action:
-        step, run, name = self._step(), self._run(), self._any(*self._names, ".metadata", "__0_0.distcp")
+        step, run, name = self._step(), self._run(), self._any(*self._names, ".metadata", SHARD)
         kind = self._any(Copy, Copy, Move, Move, Move, Sync, Sync)
         pairs = [(dirname(step), run)] * 2 + [(step, f"{run}/{basename(step)}"), (step, self._step())]
         pairs.append((dirname(step), dirname(self._step())))
@@ -138,7 +173,8 @@ class _Draws:
         if places == ["disk", "disk"] or (root == target and self._chance(0.95)):
             return self._transfer()
         via = self._any(*self._copies)
-        if kind is Sync or ("disk" in places and (kind is Move or via == "gateway")):
+        is_possible = places[1] != "disk" if via == "gateway" else not (kind is Move and "disk" in places)
+        if kind is Sync or not is_possible:
             via = "command"
         transfer = kind(via, source, target, origin_only=via == "command" and self._chance(0.6))
         if via != "gateway" and places[1] != "disk":
@@ -155,8 +191,9 @@ class _Draws:
     def _delete(self) -> Action:
         step = self._step_in_cluster()
         run = dirname(step) if key_of(dirname(step)) else step
-        path = self._any(step, step, run, f"{step}/.metadata", f"{step}/__0_0.distcp")
-        return Delete(self._any("command", "python", "fsspec", "gateway"), path, origin_only=self._chance(0.6))
+        path = self._any(step, step, run, f"{step}/.metadata", f"{step}/{SHARD}")
+        via = self._any(*_DELETES)
+        return Tidy(via, step) if self._chance(0.2) else Delete(via, path, origin_only=self._chance(0.6))
 
     def _rotation(self) -> list[Action]:
         """A trainer without markers saves twice, and deletes its first save."""
@@ -176,7 +213,7 @@ class _Draws:
         prune = Prune(via, run, self._any(1, 1, 2), self._any(None, None, 2), origin_only, self._chance(0.5))
         rewind = Rewind(via, run, step, origin_only)
         resume = Resume(self._any("command", "dcp", "callback" if "callback" in self._saves else "dcp"), run)
-        rare = [DeleteStep(via, run, step, origin_only), Persist(via, run, step)]
+        rare = [DeleteStep(via, run, step, origin_only), Persist(via, run, step), Upload(via, folder)]
         return self._any(prune, prune, prune, rewind, rewind, resume, resume, *rare)
 
     def _idle(self) -> Action:

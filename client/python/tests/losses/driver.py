@@ -4,7 +4,7 @@ import time
 import warnings
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Literal
 
@@ -16,7 +16,7 @@ import quarry_store as qs
 from gateway.s3_rig import ISOLATED
 from losses.actions import Action, Resume, Wait, data_of
 from losses.draws import History
-from losses.oracle import DUE, Finding, Intent, Oracle
+from losses.oracle import ARRIVING, Finding, Intent, Oracle
 from losses.world import TIMEOUT, TTL, CommandError, Site, World, place_of
 
 _REFUSALS = (qs.QuarryError, OSError, CommandError, ClientError, CheckpointException)
@@ -68,12 +68,13 @@ class _Driver:
     def step(self, action: Action, data: bytes) -> None:
         if isinstance(action, Wait):
             self._wait()
-        intent, began = action.intent(self._oracle.now, data), time.monotonic()
-        outcome = self._call(action, intent)
+        resolved = action.with_shard_names(self._oracle.now)
+        intent, began = resolved.intent(self._oracle.now, data), time.monotonic()
+        outcome = replace(self._call(resolved, intent), action=action)
         self.outcomes.append(outcome)
         files = self._world.read()
         self._oracle.check(intent, files, outcome.kind == "done", time.monotonic() - began)
-        if action.outage and outcome.kind != "done":
+        if action.meets_outage and outcome.kind != "done":
             self._oracle.note_timeout(intent)
         if isinstance(action, Resume):
             self._check_resume(outcome)
@@ -111,13 +112,15 @@ class _Driver:
     def _look(self) -> None:
         self._oracle.check(Intent(), self._world.read(), True, 0)
 
+    def _arriving(self) -> list[str]:
+        files = self._oracle.now.files
+        return [path for path, it in files.items() if it.state in ARRIVING and self._oracle.is_certain(path)]
+
     def _wait(self) -> None:
         if any(it.has_ttl for it in self._oracle.now.files.values()):
             time.sleep(TTL)
         deadline = time.monotonic() + TIMEOUT
-        while due := [
-            path for path, it in self._oracle.now.files.items() if it.state in DUE and self._oracle.is_certain(path)
-        ]:
+        while due := self._arriving():
             if time.monotonic() > deadline:
                 raise Finding(f"rule 2: these uploads do not arrive: {due}")
             time.sleep(0.3)

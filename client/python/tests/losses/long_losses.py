@@ -8,6 +8,7 @@ import os
 import random
 import time
 from collections import Counter
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +17,7 @@ import pytest
 from losses.draws import draw
 from losses.driver import local_cluster, play
 from losses.oracle import Finding
-from losses.world import TIMEOUT, Site
+from losses.world import SLOW_BYTES_PER_SECOND, TIMEOUT, Site, Space, World
 
 SECONDS = float(os.environ.get("QUARRY_SEARCH_SECONDS") or 3600)
 # A history mostly waits. The workers are processes, because Python cannot tell which thread's call has warned.
@@ -50,3 +51,14 @@ def test_no_history_breaks_a_rule(tmp_path: Path) -> None:
         print(f"{count:7} {name}")
     if findings := sorted(" ".join(it.splitlines()[:2]) for found, _ in results for it in found):
         pytest.fail("\n".join([f"{len(findings)} findings, whose steps are printed above:", *findings]), pytrace=False)
+
+
+@pytest.mark.timeout(10 * TIMEOUT)
+def test_a_recursive_rm_waits_for_an_upload_behind_many_other_objects(site: Site) -> None:
+    with closing(World(site, Space("x", slow=True), Space())) as world:
+        objects, new = world.objects("a"), bytes(30 * SLOW_BYTES_PER_SECOND)
+        objects.put_many({f"data/{it}": b"" for it in range(22_000)}, upload="never")
+        objects.put("epoch-1.ckpt", b"old", wait_for_origin=TIMEOUT)
+        objects.put("epoch-2.ckpt", new)
+        world.quarry("rm", "-r", world.url("a/epoch-1.ckpt"))
+        assert [world.read_home(f"a/epoch-{it}.ckpt") for it in (1, 2)] == [None, new]

@@ -1,13 +1,14 @@
 """The model: which differences between two readings of a world a call may cause.
 
 1. A move deletes a source only when its own, distinct target holds its bytes.
-2. The files of a step share one fate. A step whose upload is due outlives its TTL until it has arrived.
+2. The files of a step share one fate. An origin that has the marker of a save has all parts of that save.
 3. No call silently leaves a run without a checkpoint that lasts, unless it names what it deletes.
 4. "No checkpoint" is said only of a run that has none.
 5. Work that is left undone raises or warns.
 6. `sync --delete` and a recursive `rm` delete only after the uploads that are due beside their targets have arrived.
 
-Besides, no call changes a byte that it was not asked to change. Any call may refuse.
+Besides, no call changes a byte that it was not asked to change, and no TTL ends a file whose upload is due.
+Any call may refuse.
 
 The model recognises checkpoints by their bytes, and takes only the upload state and the TTL of an object from Quarry.
 It never expects that a TTL has not ended yet or that an upload is still running, so a slow host causes no finding.
@@ -18,17 +19,16 @@ import pickle
 import re
 from collections import defaultdict
 from dataclasses import dataclass, field
-from pathlib import Path
 from posixpath import basename, dirname
 
 from losses.world import TTL, File, World, is_within, place_of
 
-DUE = ("pending", "uploading")
+ARRIVING = ("pending", "uploading")
 STEP = r"(?:step-|step_|checkpoint-)?(\d+)"
 MARKER = re.compile(r".*/(__\d+)?\.metadata")
-LEFTOVER = re.compile(r"\.distcp$|\.metadata$|\.milestone$|/save-[0-9a-f]{16}/")
+LEFTOVER = re.compile(r"\.distcp$|\.metadata$|\.milestone$|\.removed$|/save-[0-9a-f]{16}/")
 _IN_STEP = re.compile(rf"(.*)/{STEP}/(.*)")
-_SCRATCH = re.compile(r"\.metadata\.(tmp|waiting)$|/\.deleting$|/\.removing-leftovers$|\.persisting/")
+_SCRATCH = re.compile(r"\.metadata\.(tmp|waiting)$|/\.deleting$")
 _NOTHING = File(None, is_on_disk=False)
 
 
@@ -50,6 +50,8 @@ class Intent:
     may_delete: set[str] = field(default_factory=set)
     may_hide: set[str] = field(default_factory=set)
     """The files that the call cannot see while their origin is away. It may put others in front of them."""
+    overwrites_hidden: bool = False
+    """In a namespace with overwrite, those others may then replace them."""
     uploads: set[str] = field(default_factory=set)
     awaits: str | None = None
     """The folder whose due uploads must precede the deletes."""
@@ -59,6 +61,7 @@ class Intent:
     """The caller accepts that the origin lacks a step until its new save is uploaded."""
     is_by_gateway: bool = False
     has_ttl: bool = False
+    skips_upload: bool = False
 
     @property
     def targets(self) -> set[str]:
@@ -80,8 +83,8 @@ class Checkpoint:
     @property
     def lasts(self) -> bool:
         # The upload of a marker starts those of its parts.
-        waiting = (*DUE, "manual") if self.files[self.marker].state in DUE else DUE
-        return all(it.lasts or it.state in waiting for it in self.files.values())
+        is_arriving = self.files[self.marker].state in ARRIVING
+        return all(it.lasts or (is_arriving and it.state == "manual") for it in self.files.values())
 
     @property
     def is_stored(self) -> bool:
@@ -128,6 +131,10 @@ class Oracle:
         self._save_folders: set[str] = set()
         self._put_by_name: set[str] = set()
         self._put_by_gateway: set[str] = set()
+        self._taken_apart: set[str] = set()
+        """The paths that a call has put or deleted on their own, and not as the files of a checkpoint."""
+        self._hidden: dict[str, bytes | None] = {}
+        """The bytes that the origin must keep behind a put that could not see them."""
         self._uncertain: set[str] = set()
         """The homes about which the model makes no further claim."""
         self.now = self._before = Reading({}, {})
@@ -141,7 +148,7 @@ class Oracle:
         return [it for it in reading.checkpoints.values() if self._must_last(it) and self.is_certain(*it.files)]
 
     def _must_last(self, checkpoint: Checkpoint) -> bool:
-        # The gateway sees only keys, so its copy of a marker does not keep parts that another call has put.
+        # The gateway sees only keys, so its copy of a marker does not start the upload of manual parts.
         if checkpoint.marker in self._put_by_gateway:
             return all(it.lasts for it in checkpoint.files.values())
         return checkpoint.lasts
@@ -161,6 +168,8 @@ class Oracle:
         self._note_races()
         self._check_bytes()
         self._check_fates(intent)
+        self._note_single_files(intent)
+        self._check_origins()
         if is_silent and not intent.is_by_name:
             self._check_runs(intent)
         if is_silent:
@@ -186,10 +195,9 @@ class Oracle:
             if checkpoint.run == run and is_passed_over and self._is_finished(checkpoint):
                 raise Finding(f"rule 4: the latest step is said to be {step}, but there is {checkpoint.marker}")
         folders = [folder for folder, number in self.now.steps(run).items() if number == step]
-        held = [self.now[it].data or b"" for folder in folders for it in self.now.within(folder)]
-        is_known = any(it.run == run and it.step == step for it in self.lasting(self.now))
-        if weights and is_known and not any(weights in data for data in held):
-            raise Finding(f"bytes: step {step} of {run} loads weights that none of its files has")
+        saved = {dirname(it.marker): it.weights for it in self.lasting(self.now) if it.is_plain}
+        if weights and folders and saved.keys() >= set(folders) and weights not in map(saved.get, folders):
+            raise Finding(f"bytes: step {step} of {run} loads other weights than its marker was saved with")
 
     def _is_finished(self, checkpoint: Checkpoint) -> bool:
         """A save with one marker per rank or subfolder is unfinished while a shard of its step has none."""
@@ -252,7 +260,11 @@ class Oracle:
         return {self._world.home(it) for it in paths}
 
     def _may_have_expired(self, intent: Intent, path: str) -> bool:
-        return self._before[path].has_ttl or (self._is_late and (intent.has_ttl or self._world.space(path).ttl))
+        old, space = self._before[path], self._world.space(path)
+        if old.has_ttl and not old.lasts:
+            return True
+        is_due = space.origin and not space.manual and not intent.skips_upload
+        return self._is_late and (intent.has_ttl or space.ttl) and not is_due
 
     def _check_move(self, intent: Intent, is_silent: bool) -> None:
         """Rule 1, and rule 3 for the checkpoints that have moved."""
@@ -274,20 +286,27 @@ class Oracle:
                     raise Finding(f"rule 3: {source} of a run's last checkpoint has moved to where it expires")
 
     def _check_hidden(self, intent: Intent) -> None:
-        """A put goes on during an outage, but without overwrite it never replaces what it could not see."""
+        """A put goes on during an outage, but only an overwrite ever replaces what it could not see."""
+        touched = self._touched(intent)
+        self._hidden = {path: data for path, data in self._hidden.items() if self._world.home(path) not in touched}
         for path in intent.may_hide:
-            old, home = self._before[path], self._world.home(path)
-            if old.is_stored and self.is_certain(path) and self.now[path].state is not None:
-                if not self._world.space(path).overwrite and Path(home).read_bytes() != old.data:
-                    raise Finding(f"bytes: the origin has lost {path} to a put that could not see it")
-                self._uncertain.add(home)
+            if self._before[path].is_stored and self.is_certain(path) and self.now[path].state is not None:
+                self._uncertain.add(self._world.home(path))
+                if not (intent.overwrites_hidden and self._world.space(path).overwrite):
+                    self._hidden[path] = self._before[path].data
+        for path, data in self._hidden.items():
+            if self._world.read_home(path) != data:
+                raise Finding(f"bytes: the origin has lost {path} to a put that could not see it")
 
     def _check_bystanders(self, intent: Intent) -> None:
         touched = self._touched(intent)
         for path, old in self._before.files.items():
+            # No upload is due for a marker that has lost a part. Rule 2 covers the others.
+            if MARKER.fullmatch(path) and old.has_ttl and not old.is_stored:
+                continue
             if old.lasts and self.is_certain(path) and self._world.home(path) not in touched:
                 new = self.now[path]
-                if new.data != old.data or not (new.lasts or path in intent.uploads):
+                if new.data != old.data or not new.lasts:
                     raise Finding(f"bytes: the call must leave {path} alone, which is lost or changed ({new.state})")
 
     def _check_bytes(self) -> None:
@@ -313,6 +332,29 @@ class Oracle:
             if marker not in self.now.checkpoints and (self._must_last(old) or is_split):
                 states = {basename(it): (old.files[it].state, self.now[it].state) for it in old.files}
                 raise Finding(f"rule 2: {dirname(marker)} has fallen apart: {states}")
+
+    def _note_single_files(self, intent: Intent) -> None:
+        """A caller may break a checkpoint, by naming some of its files."""
+        removed = intent.deletes | set(intent.copies if intent.is_move else ())
+        single = intent.targets | removed
+        if not intent.is_by_name:
+            for marker, checkpoint in self._before.checkpoints.items():
+                if marker in intent.copies:
+                    single -= {target for it in checkpoint.files for target in intent.copies.get(it, ())}
+                if marker in removed | intent.targets:
+                    single -= removed & checkpoint.files.keys()
+        self._taken_apart |= single
+
+    def _check_origins(self) -> None:
+        """Rule 2 for a program that reads the origin. Neither a conflict nor a timeout excuses a mix there."""
+        read = self._world.read_home
+        for marker in self._world.list_origins():
+            if MARKER.fullmatch(marker) and _IN_STEP.fullmatch(marker) and (data := read(marker)) in self._saves:
+                parts = {f"{dirname(marker)}/{name}": it for name, it in self._saves[data][0].items()}
+                wrong = [path for path, it in parts.items() if read(path) != it]
+                # The origin may change while its files are read.
+                if wrong and read(marker) == data and self._taken_apart.isdisjoint([marker, *parts]):
+                    raise Finding(f"rule 2: the origin has {marker}, but not the {basename(wrong[0])} of that save")
 
     def _check_runs(self, intent: Intent) -> None:
         """Rule 3."""
@@ -352,7 +394,7 @@ class Oracle:
 
     def _has_just_clashed(self, checkpoint: Checkpoint) -> bool:
         """An upload that clashes in the origin fails at some time, perhaps right after the call has found it due."""
-        was_due = self._before[checkpoint.marker].state in DUE
+        was_due = self._before[checkpoint.marker].state in ARRIVING
         has_failed = any(it.state in ("failed", "conflict") for it in checkpoint.files.values())
         return was_due and has_failed and not self.is_certain(*checkpoint.files)
 
@@ -360,8 +402,7 @@ class Oracle:
         """An object that is never uploaded may stand in front of the origin's file, which returns after it."""
         if not old.is_stored or self._world.space(old.marker).overwrite:
             return False
-        homes = {Path(self._world.home(path)): file.data for path, file in old.files.items()}
-        is_in_origin = all(home.is_file() and home.read_bytes() == data for home, data in homes.items())
+        is_in_origin = all(self._world.read_home(path) == file.data for path, file in old.files.items())
         return is_in_origin and all(self.now[it].state == "never" or self.now[it].is_stored for it in old.files)
 
     def _check_rotation(self, intent: Intent, is_silent: bool) -> None:
@@ -374,7 +415,7 @@ class Oracle:
         gone = [it for it in gone if self._before[it].lasts and self._before[it].state not in ("manual", "never")]
         # A marker may start the uploads of its manual parts at any time.
         due = [it for it in self.now.within(intent.awaits) if self._before[it].state != "manual"]
-        due = [it for it in due if self.now[it].state in DUE]
+        due = [it for it in due if self.now[it].state in ARRIVING]
         if not is_silent:
             # A call that has failed or warned may have left work undone, but it has not taken the origin's files.
             gone = [it for it in gone if self._before[it].is_stored and self.now[it].data is None]

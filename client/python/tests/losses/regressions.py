@@ -3,13 +3,19 @@
 The seeds in the comments find these losses at commit c4948504, which handles objects as release 0.2.0 does.
 """
 
-from losses.actions import Clear, Copy, Delete, DeleteStep, Move, Save, Sync, Wait, Write
+from losses.actions import SHARD, Action, Clear, Copy, Delete, DeleteStep, Move, Save, Sync, Wait, Write
 from losses.draws import History
 from losses.world import Space
 
 _PLAIN = Space(overwrite=True)
 _TWO_STEPS = [Save("url", "a/run/step-1"), Save("url", "a/run/step-2")]
 _SYNC_OF_SHARDS = Sync("command", "a/run", "b/run", exclude=".metadata")
+
+
+def _with_torchs_names(via: str, place: str) -> list[Action]:
+    """Only the shards of local saves have the same names in each save."""
+    return [Save(via, f"disk/{place}/step-1"), Copy("command", f"disk/{place}", f"{place}/run")]
+
 
 REGRESSIONS = {
     # Seed 2496.
@@ -35,21 +41,34 @@ REGRESSIONS = {
         _PLAIN, Space(ttl=True), [*_TWO_STEPS, Move("fsspec", "a/run", "b/run")]
     ),
     "a_sync_does_not_silently_replace_the_shards_in_subfolders": History(
-        _PLAIN, _PLAIN, [Save("url-split", "a/run/step-1"), Save("url-split", "b/run/step-1"), _SYNC_OF_SHARDS]
+        _PLAIN, _PLAIN, [*_with_torchs_names("url-split", "a"), *_with_torchs_names("url-split", "b"), _SYNC_OF_SHARDS]
     ),
     "a_sync_does_not_silently_replace_the_shards_of_a_marker_in_the_origin": History(
         _PLAIN,
         Space("x", overwrite=True),
-        [Save("url", "a/run/step-1"), Save("url", "b/run/step-1"), Wait(), Clear("b"), _SYNC_OF_SHARDS],
+        [*_with_torchs_names("url", "a"), *_with_torchs_names("url", "b"), Wait(), Clear("b"), _SYNC_OF_SHARDS],
     ),
     # Seeds 663834369 and 663834543, at commit 7047a739.
     "a_sync_puts_no_marker_beside_the_shards_of_another_save": History(
         _PLAIN,
         _PLAIN,
         [
-            Save("url-ranks", "a/run/step-1"),
+            *_with_torchs_names("url-ranks", "a"),
             Save("url", "disk/run/step-1"),
             Sync("command", "disk/run", "a/run", delete=True, exclude="*.distcp"),
+        ],
+    ),
+    "a_sync_that_is_not_uploaded_leaves_the_origin_no_marker_without_its_shards": History(
+        _PLAIN,
+        Space("x", overwrite=True),
+        [
+            *_TWO_STEPS,
+            Save("url", "b/run/step-1"),
+            Save("url", "b/run/step-2"),
+            Wait(),
+            Sync("command", "a/run/step-1", "b/run/step-1", delete=True, never=True),
+            Copy("command", "a/run/step-2", "b/run/step-2", never=True),
+            Sync("command", "a/run", "b/run", delete=True, never=True),
         ],
     ),
     "a_delete_follows_the_upload_of_a_checkpoint_without_a_marker": History(
@@ -115,11 +134,11 @@ REGRESSIONS = {
         [
             Save("url", "a/run/step-1"),
             Save("url", "disk/run/step-1"),
-            Copy("command", "a/run/step-1/__0_0.distcp", "disk/run/step-1/__0_0.distcp"),
+            Copy("command", f"a/run/step-1/{SHARD}", f"disk/run/step-1/{SHARD}"),
             Sync("command", "disk/run/step-1", "a/run/step-1", delete=True),
         ],
     ),
-    # Seed 3416754621. `test_hidden_parts.py` checks what a load then does.
+    # Seed 3416754621.
     "a_copy_late_in_an_outage_leaves_the_origins_shards": History(
         Space("x"),
         _PLAIN,

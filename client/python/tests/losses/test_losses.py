@@ -18,6 +18,7 @@ from losses.actions import (
     Rewind,
     Save,
     Sync,
+    Upload,
     Wait,
     Write,
 )
@@ -26,7 +27,7 @@ from losses.driver import play
 from losses.regressions import REGRESSIONS
 from losses.world import TIMEOUT, CommandError, Site, Space, World
 
-_SEEDS = [int(os.environ["QUARRY_SEED"])] if os.environ.get("QUARRY_SEED") else [1, 5, 237, 348, 2496]
+_SEEDS = [int(os.environ["QUARRY_SEED"])] if os.environ.get("QUARRY_SEED") else [1, 13, 237, 348]
 
 
 @pytest.mark.parametrize("seed", _SEEDS)
@@ -65,8 +66,10 @@ def test_every_front_end_does_ordinary_work_without_a_warning(site: Site) -> Non
         Save("writer", "a/run/step-3", persist_every=2),
         Persist("command", "a/run", 3),
         Write("gateway", "a/run/step-3/notes"),
+        Upload("command", "a/run/step-3"),
         Copy("command", "a/run", "disk/run"),
         Sync("command", "disk/run", "b/run", delete=True),
+        Move("gateway", "disk/run/step-3/notes", "a/notes"),
         Rewind("command", "b/run", 2),
         DeleteStep("python", "b/run", 1),
         Move("fsspec", "b/run", "b/second"),

@@ -25,7 +25,8 @@ TTL = 1.5
 TIMEOUT = 120
 SLOW_BYTES_PER_SECOND = 64 << 10
 _OUTAGE = 2.0
-_TIMEOUT_IN_OUTAGE = 1
+TIMEOUT_IN_OUTAGE = 1
+_DUE = ("pending", "uploading", "failed")
 
 
 @dataclass(frozen=True)
@@ -64,7 +65,7 @@ class File:
         # The pages of an uploaded object are only a cache.
         if self.state in (None, "uploaded"):
             return self.is_on_disk
-        return self.data is not None and not self.has_ttl
+        return self.data is not None and (self.state in _DUE or not self.has_ttl)
 
 
 class CommandError(Exception):
@@ -172,7 +173,7 @@ class World:
 
         timer = threading.Timer(seconds, end)
         timer.start()
-        self.timeout = _TIMEOUT_IN_OUTAGE
+        self.timeout = TIMEOUT_IN_OUTAGE
         try:
             yield
         finally:
@@ -192,11 +193,23 @@ class World:
         for place, objects in self.namespaces.items():
             stats = list(objects.scan())
             for stat, data in zip(stats, _get_all(objects, [it.key for it in stats]), strict=True):
-                path, is_on_disk = f"{place}/{stat.key}", False
-                with suppress(FileNotFoundError, NotADirectoryError, IsADirectoryError):
-                    is_on_disk = Path(self.home(path)).read_bytes() == data
+                path = f"{place}/{stat.key}"
+                is_on_disk = data is not None and self.read_home(path) == data
                 files[path] = File(data, stat.state, stat.ttl is not None, is_on_disk)
         return files
+
+    def read_home(self, path: str) -> bytes | None:
+        """Reads a file without Quarry."""
+        with suppress(FileNotFoundError, NotADirectoryError, IsADirectoryError):
+            return Path(self.home(path)).read_bytes()
+        return None
+
+    def list_origins(self) -> Iterator[str]:
+        """Yields the paths of the origins' files, also those that an object of the cluster hides."""
+        for place in (it for it, space in self.spaces.items() if space.origin):
+            root = self.home(place)
+            for folder, _, names in os.walk(root):
+                yield from (f"{place}{folder.removeprefix(root)}/{name}" for name in names)
 
 
 def _get_all(objects: qs.Objects, keys: list[str]) -> list[bytes | None]:
