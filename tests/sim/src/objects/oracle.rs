@@ -134,19 +134,15 @@ impl Oracle {
                 );
             }
         }
+        // One entry can publish a version and replace it, so that no listing ever has it.
+        for replaced in after.due_uploads(OBJECTS).filter(|it| after.object_version(&it.id).is_none()) {
+            let manifest = replaced.manifest.as_ref().expect("an upload has a manifest");
+            self.begin(&replaced.id, manifest).deleted_at.get_or_insert_with(sim::now);
+        }
         for new in after.list_objects(OBJECTS, b"", None) {
             let Some(manifest) = &new.manifest else { continue };
             let old = before.object_version(&new.id).and_then(|old| old.manifest.as_ref());
-            let number = self.lives.len();
-            let life = self.lives.entry(new.id.version).or_insert_with(|| Life {
-                key: new.id.key.clone(),
-                number,
-                hold_end: manifest.hold_end,
-                landed: false,
-                contested: self.stored.get(&new.id.key) == Some(&None),
-                deleted_at: None,
-                ended: false,
-            });
+            let life = self.begin(&new.id, manifest);
             if old.is_none_or(|old| old.state != manifest.state) {
                 let is_true = (life.landed || manifest.state != UploadState::Uploaded)
                     && (life.contested || manifest.state != UploadState::Conflict);
@@ -164,6 +160,20 @@ impl Oracle {
             }
         }
         findings
+    }
+
+    /// The life of a published version, which begins when the oracle first sees it.
+    fn begin(&mut self, id: &ObjectId, manifest: &Manifest) -> &mut Life {
+        let number = self.lives.len();
+        self.lives.entry(id.version).or_insert_with(|| Life {
+            key: id.key.clone(),
+            number,
+            hold_end: manifest.hold_end,
+            landed: false,
+            contested: self.stored.get(&id.key) == Some(&None),
+            deleted_at: None,
+            ended: false,
+        })
     }
 
     fn delete(&mut self, id: &ObjectId, manifest: &Manifest, was_requested: bool, now: LogTime) -> Verdict {
