@@ -163,6 +163,37 @@ def test_an_overwrite_fails_if_its_old_files_must_stay(fs: AbstractFileSystem, s
         overwrites[library]()
 
 
+@pytest.mark.parametrize("names", [("{}.ckpt",), ("step-{}/a.distcp", "step-{}/.metadata")], ids=["files", "steps"])
+def test_an_upload_in_conflict_keeps_the_origins_checkpoint_from_rm(
+    once: Objects, cluster: LocalCluster, names: tuple[str, ...]
+) -> None:
+    old, new = ([name.format(step) for name in names] for step in (1, 2))
+    for key in old:
+        once.put(key, b"old", wait_for_origin=True)
+    for key in new:
+        once.put(key, b"new", upload="manual")
+    write(cluster.origin_folder / once.name / new[-1], b"theirs")
+    quarry(f"persist -n {once.name} {' '.join(new)}", 4)
+    assert "nothing is deleted" in quarry(f"rm -r quarry://{once.name}/{old[0].split('/')[0]}", 6)
+    assert all((cluster.origin_folder / once.name / key).exists() for key in old)
+
+
+def test_a_copy_over_a_step_leaves_it_whole_while_the_origin_is_away(
+    mutable: Objects, cluster: LocalCluster, tmp_path: Path
+) -> None:
+    names = ["step-1/a.distcp", "step-1/.metadata"]
+    for name in names:
+        mutable.put(name, b"old", wait_for_origin=True)
+        write(tmp_path / name, b"new")
+    origin = cluster.origin_folder / mutable.name
+    away = origin.rename(origin.with_suffix(".away"))
+    try:
+        assert "stays" in quarry(f"cp -r -T {tmp_path}/step-1 quarry://{mutable.name}/step-1", 6, timeout=4)
+        assert mutable.get_many(names) == [b"old", b"old"]
+    finally:
+        away.rename(origin)
+
+
 def test_the_command_keeps_a_step_whose_successor_has_failed(once: Objects) -> None:
     save(once, "step-1", wait_for_origin=True)
     # A folder of the origin cannot hold a file below another one.

@@ -25,9 +25,10 @@ pytestmark = [
 ]
 
 
-def quarry(line: str, code: int = 0) -> str:
+def quarry(line: str, code: int = 0, timeout: int = 60) -> str:
     """Returns the command's standard error."""
-    done = subprocess.run([find_command(), *line.split(), "--timeout=60s"], capture_output=True, text=True, timeout=200)
+    command = [find_command(), *line.split(), f"--timeout={timeout}s"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=200)
     assert done.returncode == code, done.stdout + done.stderr
     return done.stderr
 

@@ -71,9 +71,10 @@ impl Folder {
         }
     }
 
-    /// Whether the origin has refused the upload of a checkpoint that loads. The cluster tries it again.
+    /// Whether the origin has refused the upload of a checkpoint that loads, or has another marker in its place.
     pub(super) fn has_failed_upload(&self) -> bool {
-        self.durability() != Durability::Missing && self.markers().any(|it| it.state == Some(UploadState::Failed))
+        let is_refused = |it: &ObjectStat| matches!(it.state, Some(UploadState::Failed | UploadState::Conflict));
+        self.durability() != Durability::Missing && self.markers().any(is_refused)
     }
 
     /// The markers of this step, without those of a run that lies within its folder.

@@ -74,7 +74,7 @@ impl Resume {
 pub(super) fn rollback_warning(saved_last: u64, highest: u64) -> String {
     format!(
         "step {saved_last} was saved after step {highest}, but the run resumes from {highest}; \
-         if it was rolled back, rewind it to step {saved_last}"
+         if it was rolled back, rewind it to step {saved_last}, but not if another tool has only copied it"
     )
 }
 

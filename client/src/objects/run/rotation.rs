@@ -46,6 +46,8 @@ pub struct UploadWait {
 struct Survey {
     /// The due uploads of the objects that stay.
     due: Vec<ObjectStat>,
+    /// The objects that stay, and that are only in the cluster because the origin has others of their names.
+    conflicts: Vec<ObjectStat>,
     /// The number of removed objects whose upload mode keeps them out of the origin.
     removed_in_cluster: usize,
     /// The removed objects that are neither uploaded nor being uploaded.
@@ -94,7 +96,7 @@ impl UploadWait {
         if survey.removed_in_cluster == removed.len() {
             return Ok(());
         }
-        if let Err(error) = self.for_uploads(survey.due).await {
+        if let Err(error) = self.for_uploads([survey.due, survey.conflicts].concat()).await {
             // The saves that an origin refuses must still rotate, or they would fill the journals.
             let is_harmless = self.are_only_in_cluster(&parents, &removed).await.unwrap_or(false);
             return if is_harmless { Ok(()) } else { Err(error) };
@@ -243,6 +245,8 @@ impl Survey {
             if !removed.contains(stat.key.as_str()) {
                 if may_arrive(&stat) || stat.state == Some(UploadState::Failed) {
                     self.due.push(stat);
+                } else if stat.state == Some(UploadState::Conflict) && stat.cached {
+                    self.conflicts.push(stat);
                 }
             } else if !matches!(stat.state, None | Some(UploadState::Uploading | UploadState::Uploaded)) {
                 if matches!(stat.state, Some(UploadState::Manual | UploadState::Never)) {

@@ -56,7 +56,8 @@ impl Deleter {
         }
         let deletion = objects.with_options(options).delete(&key).await?;
         if deletion == Deletion::Done && is_only_in_origin(objects, key.as_ref()).await {
-            return Err(ObjectError::OnlyInOrigin { key }.into());
+            let why = "it is deleted in the cluster, but the origin has another object of this name";
+            return Err(Failure::from(ObjectError::OnlyInOrigin { key }).about(|_| why.to_owned()));
         }
         Ok(describe(deletion))
     }

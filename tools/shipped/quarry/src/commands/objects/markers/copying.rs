@@ -228,6 +228,11 @@ async fn find_earlier(target: Option<&Target>) -> Result<Option<Earlier<'_>>, Fa
 
 /// Deletes a marker that the command puts again, and fails unless the origin is rid of it too.
 pub(in crate::commands::objects) async fn delete_marker(objects: &Objects, stat: &ObjectStat) -> Result<(), Failure> {
+    // During an outage, the delete would take effect and the copy could not follow. The listing fails before that.
+    let is_exposed = matches!(stat.state, None | Some(UploadState::Uploading | UploadState::Uploaded));
+    if is_exposed || objects.overwrites() && stat.state != Some(UploadState::Never) {
+        objects.list(&stat.key, None, 1).await?;
+    }
     let options = ObjectOptions::new().include_origin_only(true).if_unchanged(stat);
     match objects.with_options(options).delete(&stat.key).await? {
         Deletion::Done | Deletion::NotFound => Ok(()),
