@@ -79,7 +79,7 @@ impl Table {
     }
 
     pub(super) fn next_hold_end(&self, includes_due: bool) -> Option<(LogTime, &ObjectRecord)> {
-        let due = self.due_holds.first().filter(|_| includes_due);
+        let due = if includes_due { self.due_holds.first() } else { None };
         self.holds.first().into_iter().chain(due).min().map(|(end, key)| (*end, &*self.records[key]))
     }
 
