@@ -41,6 +41,7 @@ class TestTrial:
     def test_the_admin_pod_lists_nodes_and_takes_a_backup(self) -> None:
         assert re.search(r"101 .*quarry-datanode-0", GUIDE.follow("Run commands"))
         REFERENCE.follow("Take a backup")
+        assert sh("stat -c %a backup.tar") == "600"
         sh("tar -xf backup.tar; raft-admin snapshot status backup")
 
     @pytest.mark.parametrize(

@@ -31,7 +31,7 @@ use sha2::{Digest as _, Sha256};
 use std::{
     fs::{self, File},
     io::{self, BufWriter, Read as _, Seek as _, SeekFrom, Write as _},
-    os::unix::fs::FileExt as _,
+    os::unix::fs::{FileExt as _, OpenOptionsExt as _},
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -270,14 +270,15 @@ impl BackupWriter {
         self.put(&[&MAGIC[..], &VERSION_ENCRYPTED.to_le_bytes(), wrapped].concat())
     }
 
-    /// Creates a temporary file next to `path`, unique even among concurrent writers to the same path.
+    /// Creates a temporary file next to `path`, unique even among concurrent writers to the same path. Only its
+    /// owner may read it, because it lists the keys of all namespaces.
     fn create_temporary(path: &Path) -> Result<(PathBuf, File), BackupError> {
         let mut number = 0_u32;
         loop {
             let mut name = path.file_name().unwrap_or_default().to_owned();
             name.push(format!(".{}-{number}.part", std::process::id()));
             let temporary = path.with_file_name(name);
-            match File::create_new(&temporary) {
+            match File::options().write(true).create_new(true).mode(quarry_crashsafe::SECRET).open(&temporary) {
                 Ok(file) => return Ok((temporary, file)),
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists && number < u32::MAX => number += 1,
                 Err(error) => return Err(disk("create", &temporary)(error)),
@@ -632,6 +633,18 @@ mod tests {
         assert_eq!(read(&backup, &manifest.groups[1]), b"state of 2, in two pieces");
         assert!(matches!(write(&path, &[(1, 4), (2, 3), (0, 4)]), Err(BackupError::Exists { .. })));
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "no temporary file remains");
+    }
+
+    #[test]
+    fn only_the_owner_may_read_a_backup_or_its_temporary_file() {
+        use std::os::unix::fs::MetadataExt as _;
+        let mode = |path: &Path| fs::metadata(path).unwrap().mode() & 0o777;
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("b");
+        let writer = BackupWriter::create(&path).unwrap();
+        assert_eq!(mode(&writer.temporary), 0o600);
+        fill(writer, &[(1, 4), (2, 3), (0, 4)]).unwrap();
+        assert_eq!(mode(&path), 0o600);
     }
 
     #[test]

@@ -1,7 +1,8 @@
 //! File operations of the store that survive a power cut, built on `quarry_crashsafe`, and the disk's free space.
 
-use std::fs::File;
+use std::fs::{self, File, Permissions};
 use std::io;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 pub(crate) use quarry_crashsafe::{create_dir_all, rename, sync_dir};
@@ -20,6 +21,13 @@ impl FileSystem {
         let bytes = |blocks: u64| if found.f_blocks == 0 { u64::MAX } else { blocks.saturating_mul(found.f_frsize) };
         Ok(Self { total_bytes: bytes(found.f_blocks), free_bytes: bytes(found.f_bavail) })
     }
+}
+
+/// Takes all access to `dir` from other users. This also protects the files that sled creates, whatever the umask is.
+pub(crate) fn make_private(dir: &Path) -> io::Result<()> {
+    let mode = fs::metadata(dir)?.permissions().mode();
+    let private = mode & !0o077;
+    if mode == private { Ok(()) } else { fs::set_permissions(dir, Permissions::from_mode(private)) }
 }
 
 /// Replaces a small file atomically. The temporary file has the extension `tmp`.

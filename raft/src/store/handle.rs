@@ -58,6 +58,10 @@ impl Store {
         let dir = config.dir.clone();
         disk::create_dir_all(&dir).context(|| format!("make {}", dir.display()))?;
         let lock = lock(&dir)?;
+        // Logs and snapshots hold secrets. A folder that belongs to another user keeps its mode, and must still open.
+        if let Err(error) = disk::make_private(&dir) {
+            tracing::warn!(%error, dir = %dir.display(), "cannot close the Raft folder to other users");
+        }
         let FormatRecord { format, generation, key_list, .. } = check_format(config)?;
         // A plain folder whose node now has keys gets a new key list, which says that the log is still plain.
         let list = key_list.or_else(|| config.keys.as_deref().map(|store| KeyList::new(store, true)));

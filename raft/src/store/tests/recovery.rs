@@ -35,6 +35,18 @@ async fn append(log: &mut GroupLog, model: &mut Model, count: u64, bytes: usize)
     perform(log, step).await;
 }
 
+#[tokio::test]
+async fn opening_closes_a_new_or_an_existing_folder_to_other_users() {
+    use std::os::unix::fs::PermissionsExt as _;
+    let dir = tempfile::tempdir().unwrap();
+    let config = HostConfig::new(RaftNodeId(1), dir.path().join("raft"));
+    for _ in 0..2 {
+        Store::open(&config).unwrap().close();
+        assert_eq!(fs::metadata(&config.dir).unwrap().permissions().mode() & 0o777, 0o700);
+        fs::set_permissions(&config.dir, fs::Permissions::from_mode(0o755)).unwrap();
+    }
+}
+
 async fn assert_matches_models(config: &HostConfig, models: &[Model]) {
     let store = Arc::new(Store::open(config).unwrap());
     for (group, model) in GROUPS.into_iter().zip(models) {
