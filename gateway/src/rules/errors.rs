@@ -41,6 +41,13 @@ pub(crate) fn failed(error: impl Into<ObjectError>) -> S3Error {
     if matches!(error, ObjectError::Call(CallError::NamespaceForbidden { .. })) {
         return refuse(403, "AccessDenied", "the gateway's credentials do not cover this namespace");
     }
+    // So would the gateway's identity, which this refusal repeats.
+    if let ObjectError::Call(CallError::Refused(refusal)) = &error
+        && let Refusal::Forbidden(it) = &**refusal
+    {
+        let needed = it.expected.join(" or ");
+        return refuse(403, "AccessDenied", format!("the gateway's credentials must be those of: {needed}"));
+    }
     let (status, code) = classify(&error);
     let mut reply = refuse(status, code, &error);
     if let ObjectError::Stored { stat, .. } | ObjectError::NotUploaded { stat } | ObjectError::UploadTimeout { stat } =
@@ -67,6 +74,8 @@ fn classify(error: &ObjectError) -> (u16, &'static str) {
         ObjectError::NoSuchUpload { .. } => (404, "NoSuchUpload"),
         ObjectError::Namespace(NamespaceError::Exists { .. }) => (409, "BucketAlreadyOwnedByYou"),
         ObjectError::Namespace(NamespaceError::NotUploaded { .. }) => (409, "BucketNotEmpty"),
+        // Tools take the codes of S3 for a name that is taken as a success.
+        ObjectError::Namespace(NamespaceError::OriginNotEmpty { .. }) => (409, "OriginNotEmpty"),
         ObjectError::Exists { .. } => (409, "ObjectExists"),
         ObjectError::NotUploaded { .. } => (409, "NotUploaded"),
         ObjectError::Changed { .. } | ObjectError::Deleted { .. } => (409, "ObjectChanged"),
@@ -107,6 +116,17 @@ mod tests {
         let full =
             |retry_after| classify(&ObjectError::Put(PutError::NoSpace { resource: String::new(), retry_after }));
         assert_eq!([full(Some(std::time::Duration::ZERO)), full(None)], [(503, "SlowDown"), (507, "NoSpace")]);
+    }
+
+    #[test]
+    fn a_refusal_names_no_other_namespace_of_the_gateway() {
+        let mut forbidden = Refusal::Forbidden(Default::default());
+        if let Refusal::Forbidden(it) = &mut forbidden {
+            it.found = "quarry://0/writer/gateway/models:reader+secret".to_owned();
+            it.expected = vec!["a writer of the namespace \"models\"".to_owned()];
+        }
+        let reply = failed(CallError::Refused(Box::new(forbidden)));
+        assert!(reply.message().is_some_and(|it| it.contains("models") && !it.contains("secret")), "{reply:?}");
     }
 
     #[test]

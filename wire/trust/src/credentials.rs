@@ -202,7 +202,7 @@ impl Credentials {
     }
 
     /// Reads the file again. A client may change its name and roles; a node may not, since its peers expect its
-    /// identity. A client may not change its namespaces: its writer ID and its view of the feed depend on them.
+    /// identity. A client may not change its limit: its writer ID and its view of the feed depend on it.
     fn reload(&self, in_use: &Identity) -> Result<Loaded, CredentialsError> {
         let loaded = Loaded::read(&self.path, self.cluster, self.root, &self.revoked)?;
         let found = &*loaded.issued.identity;
@@ -210,7 +210,7 @@ impl Credentials {
             let why = format!("they must be those of {in_use}, found {found}; make new ones with quarry keys node");
             return Err(CredentialsError::Unfit { path: self.path.clone(), cluster: self.cluster, why });
         }
-        if !found.namespaces().eq(in_use.namespaces()) {
+        if found.limit() != in_use.limit() {
             let why =
                 format!("they must have the namespaces of {in_use}, found {found}; restart the client to change them");
             return Err(CredentialsError::Unfit { path: self.path.clone(), cluster: self.cluster, why });

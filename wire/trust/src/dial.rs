@@ -250,7 +250,7 @@ impl Connector {
                 if credentials.current().issued.identity.is_limited() =>
             {
                 format!(
-                    "{address} rejected the credentials {file}: its build cannot limit clients to namespaces; update all nodes"
+                    "{address} rejected the credentials {file}: its build cannot enforce their roles in namespaces; update all nodes"
                 )
             }
             rustls::Error::AlertReceived(AlertDescription::CertificateRevoked) => {

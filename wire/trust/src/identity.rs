@@ -3,11 +3,11 @@
 //! A certificate carries exactly one name of this form among its subject alternative names:
 //!
 //! ```text
-//! quarry://<cluster: 32 hex digits>/<role>[+<role>..]/<name>[/<namespace>[+<namespace>..]]
+//! quarry://<cluster: 32 hex digits>/<role>[+<role>..]/<name>[/<namespace>[:reader][+<namespace>[:reader]..]]
 //! ```
 //! A node has one role, and its name is its id. A client has one or more roles, and a name of 1 to 64 ASCII letters,
-//! digits, `-`, `_` and `.`. A *limited* client may use only the listed namespaces. Older builds, which cannot enforce
-//! this, refuse a name that lists namespaces.
+//! digits, `-`, `_` and `.`. A *limited* client may use only the listed namespaces, and only read those with
+//! `:reader`. Release 0.4.0 cannot enforce that suffix, and refuses it as part of a namespace's name.
 
 use quarry_wire::{
     certificate::Role,
@@ -15,7 +15,11 @@ use quarry_wire::{
     limits::NAMESPACE_NAME_BYTES_MAX,
 };
 use sha2::{Digest as _, Sha256};
-use std::{collections::BTreeSet, fmt, str::FromStr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    str::FromStr,
+};
 
 const SCHEME: &str = "quarry://";
 /// Longest name of a client.
@@ -34,7 +38,16 @@ pub struct Identity {
     roles: BTreeSet<Role>,
     name: String,
     /// Empty if the identity may use all namespaces.
-    namespaces: BTreeSet<String>,
+    namespaces: BTreeMap<String, Rights>,
+}
+
+/// What a limited client may do in one of its namespaces.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Rights {
+    /// All that its roles allow.
+    OfRoles,
+    /// Only read, although it is a writer.
+    ReadOnly,
 }
 
 /// An invalid identity.
@@ -78,22 +91,44 @@ impl Identity {
     }
 
     /// Limits a client to the namespaces with these names, whenever they are created. An empty list means all.
+    /// A writer may only read a namespace that is given as `NAME:reader`.
     ///
     /// # Errors
-    /// [`IdentityError`] if a name is invalid, there are too many, or this is a node or an administrator.
-    pub fn limited_to(self, namespaces: &[impl AsRef<str>]) -> Result<Self, IdentityError> {
+    /// [`IdentityError`] if a name is invalid or has two roles, there are too many, or this is a node or an
+    /// administrator.
+    pub fn limited_to(self, entries: &[impl AsRef<str>]) -> Result<Self, IdentityError> {
         let invalid = |field, expected, found| Err(IdentityError { field, expected, found });
-        let namespaces: BTreeSet<String> = namespaces.iter().map(|name| name.as_ref().to_owned()).collect();
-        if !namespaces.is_empty() && self.roles.iter().any(|role| !matches!(role, Role::Writer | Role::Reader)) {
+        if !entries.is_empty() && self.roles.iter().any(|role| !matches!(role, Role::Writer | Role::Reader)) {
             return invalid("the roles of a client that is limited to namespaces", "writer or reader", self.roles());
+        }
+        let mut namespaces = BTreeMap::new();
+        for entry in entries {
+            let (name, rights) = self.parse_entry(entry.as_ref())?;
+            if namespaces.insert(name.to_owned(), rights).is_some_and(|earlier| earlier != rights) {
+                return invalid("a namespace", "listed with one role", name.to_owned());
+            }
         }
         if namespaces.len() > NAMESPACES_MAX {
             return invalid("the number of a client's namespaces", "at most 32", namespaces.len().to_string());
         }
-        if let Some(name) = namespaces.iter().find(|name| !is_name(name, NAMESPACE_NAME_BYTES_MAX)) {
+        if let Some(name) = namespaces.keys().find(|name| !is_name(name, NAMESPACE_NAME_BYTES_MAX)) {
             return invalid("the name of a namespace", NAME_RULE, name.clone());
         }
         Ok(Self { namespaces, ..self })
+    }
+
+    /// Parses `NAME[:ROLE]`. A role that changes nothing is dropped, so that the rights have one spelling.
+    fn parse_entry<'a>(&self, entry: &'a str) -> Result<(&'a str, Rights), IdentityError> {
+        let Some((name, suffix)) = entry.split_once(':') else { return Ok((entry, Rights::OfRoles)) };
+        match (role(suffix), self.is(Role::Writer)) {
+            (Some(Role::Reader), true) => Ok((name, Rights::ReadOnly)),
+            (Some(Role::Reader), false) | (Some(Role::Writer), true) => Ok((name, Rights::OfRoles)),
+            _ => Err(IdentityError {
+                field: "the role after a namespace",
+                expected: "reader, or writer if the client has that role",
+                found: entry.to_owned(),
+            }),
+        }
     }
 
     fn validated(cluster: ClusterUuid, roles: BTreeSet<Role>, name: String) -> Result<Self, IdentityError> {
@@ -110,7 +145,7 @@ impl Identity {
         } else if !is_name(&name, NAME_BYTES_MAX) {
             return invalid("the name of a client", NAME_RULE, name);
         }
-        Ok(Self { cluster, roles, name, namespaces: BTreeSet::new() })
+        Ok(Self { cluster, roles, name, namespaces: BTreeMap::new() })
     }
 
     /// The identity's cluster.
@@ -149,15 +184,37 @@ impl Identity {
         !self.namespaces.is_empty()
     }
 
-    /// The namespaces of a limited client, sorted. Empty for any other identity.
-    pub fn namespaces(&self) -> impl Iterator<Item = &str> {
-        self.namespaces.iter().map(String::as_str)
+    /// Whether this is a node, or a client that may read every namespace. Only these get read keys.
+    #[must_use]
+    pub fn reads_everything(&self) -> bool {
+        self.is_node() || (!self.is_limited() && (self.is(Role::Reader) || self.is(Role::Writer)))
     }
 
-    /// Whether the identity's roles apply in the namespace with this name.
+    /// The namespaces of a limited client, sorted. Empty for any other identity.
+    pub fn namespaces(&self) -> impl Iterator<Item = &str> {
+        self.namespaces.keys().map(String::as_str)
+    }
+
+    /// Like [`Self::namespaces`], with the roles, as [`Self::limited_to`] takes them.
+    #[must_use]
+    pub fn limit(&self) -> Vec<String> {
+        let entry = |(name, rights): (&String, &Rights)| match rights {
+            Rights::OfRoles => name.clone(),
+            Rights::ReadOnly => format!("{name}:{}", Role::Reader),
+        };
+        self.namespaces.iter().map(entry).collect()
+    }
+
+    /// Whether the identity's limit includes the namespace with this name, in any role.
     #[must_use]
     pub fn may_use(&self, namespace: &str) -> bool {
-        !self.is_limited() || self.namespaces.contains(namespace)
+        !self.is_limited() || self.namespaces.contains_key(namespace)
+    }
+
+    /// Whether the identity is a writer in the namespace with this name.
+    #[must_use]
+    pub fn may_write(&self, namespace: &str) -> bool {
+        self.is(Role::Writer) && (!self.is_limited() || self.namespaces.get(namespace) == Some(&Rights::OfRoles))
     }
 
     /// The node id, if this is a node with `role`.
@@ -166,12 +223,12 @@ impl Identity {
         if is_node(role) && self.is(role) { self.name.parse().ok().map(NodeId) } else { None }
     }
 
-    /// The suffix of this identity's writer ids. It survives role changes. It depends on the namespaces, so that a
-    /// limited client owns no grant or pin of a client with the same name and other namespaces.
+    /// The suffix of this identity's writer ids. It survives role changes. It depends on the limit, so that a
+    /// limited client owns no grant or pin of a client with the same name and other namespaces, or other roles in them.
     #[must_use]
     pub fn owner_hash(&self) -> [u8; 8] {
         let named = Sha256::new().chain_update(OWNER_DOMAIN).chain_update(self.cluster.0).chain_update(&self.name);
-        let hash = self.namespaces().fold(named, |hash, name| hash.chain_update("/").chain_update(name)).finalize();
+        let hash = self.limit().iter().fold(named, |hash, entry| hash.chain_update("/").chain_update(entry)).finalize();
         let mut owner = [0; 8];
         owner.copy_from_slice(&hash[..8]);
         owner
@@ -202,8 +259,8 @@ pub fn role(name: &str) -> Option<Role> {
 impl fmt::Display for Identity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{SCHEME}{}/{}/{}", self.cluster, self.roles(), self.name)?;
-        for (index, namespace) in self.namespaces().enumerate() {
-            write!(f, "{}{namespace}", if index == 0 { '/' } else { '+' })?;
+        if self.is_limited() {
+            write!(f, "/{}", self.limit().join("+"))?;
         }
         Ok(())
     }
@@ -256,6 +313,13 @@ mod tests {
             "writer/a/b+b",
             "writer/a/b+",
             "writer/a/*",
+            "writer/a/b:",
+            "writer/a/:reader",
+            "writer/a/b:writer",
+            "writer/a/b:admin",
+            "writer/a/b:reader:reader",
+            "writer/a/b+b:reader",
+            "reader/a/b:reader",
             "admin/a/b",
             "writer+admin/a/b",
             "datanode/1/b",
@@ -297,17 +361,33 @@ mod tests {
     }
 
     #[test]
-    fn released_builds_refuse_limited_identities_and_agree_on_the_others() {
-        // Their parser demands exactly cluster, roles and name.
-        let is_accepted = |it: Identity| it.to_string().strip_prefix(SCHEME).unwrap().split('/').count() == 3;
-        assert!(is_accepted(writer(&[])) && !is_accepted(writer(&["kv"])) && !is_accepted(writer(&["a", "b"])));
-        let released = Sha256::digest([&b"quarry-writer-v1\0"[..], &CLUSTER.0, b"ci"].concat());
-        assert_eq!(writer(&[]).owner_hash(), released[..8]);
+    fn a_namespace_can_lower_the_role_but_not_raise_it() {
+        let engine = writer(&["models:reader", "kv:writer", "kv"]);
+        assert_eq!(engine.to_string(), format!("quarry://{CLUSTER}/writer/ci/kv+models:reader"));
+        assert_eq!(engine.to_string().parse(), Ok(engine.clone()));
+        let rights = ["kv", "models", "models:reader"].map(|it| (engine.may_use(it), engine.may_write(it)));
+        assert_eq!(rights, [(true, true), (true, false), (false, false)]);
+        assert!(writer(&[]).may_write("kv") && writer(&[]).limited_to(&["kv", "kv:reader"]).is_err());
+
+        let reader = |entry| Identity::client(CLUSTER, &[Role::Reader], "ci").unwrap().limited_to(&[entry]);
+        assert_eq!(reader("kv:reader"), reader("kv"));
+        assert!(!reader("kv").unwrap().may_write("kv") && reader("kv:writer").is_err());
+    }
+
+    #[test]
+    fn the_previous_release_refuses_a_role_after_a_namespace_and_agrees_on_other_identities() {
+        // Its parser demands that each entry of the fourth part is a name.
+        let is_accepted = |it: Identity| it.limit().iter().all(|entry| is_name(entry, NAMESPACE_NAME_BYTES_MAX));
+        assert!(is_accepted(writer(&["a", "b"])) && !is_accepted(writer(&["a", "b:reader"])));
+        for (namespaces, hashed) in [(&[][..], "ci"), (&["b", "a"], "ci/a/b")] {
+            let released = Sha256::digest([&b"quarry-writer-v1\0"[..], &CLUSTER.0, hashed.as_bytes()].concat());
+            assert_eq!(writer(namespaces).owner_hash(), released[..8]);
+        }
     }
 
     #[test]
     fn namesakes_with_other_namespaces_own_other_writer_ids() {
-        let lists: [&[&str]; 5] = [&[], &["a"], &["b"], &["a", "b"], &["ab"]];
+        let lists: [&[&str]; 7] = [&[], &["a"], &["b"], &["a", "b"], &["ab"], &["a:reader", "b"], &["a", "b:reader"]];
         assert_eq!(BTreeSet::from(lists.map(|it| writer(it).owner_hash())).len(), lists.len());
     }
 

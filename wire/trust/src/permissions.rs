@@ -57,6 +57,7 @@ const CALLS: &[(&str, &[Role])] = &[
     ("/quarry.v1.DataNode/MoveCopies", &[Meta]),
     ("/quarry.v1.DataNode/Close", &[Writer]),
     ("/quarry.v1.DataNode/RegionRecord", &[Reader, Writer]),
+    ("/quarry.v1.DataNode/ReadFrames", &[Reader, Writer]),
     ("/quarry.v1.DataNode/ReportDamage", &[Reader, Writer]),
     ("/quarry.v1.DataNode/RotateRegion", &[Admin]),
     ("/quarry.v1.DataNode/RotateKey", &[Admin]),
@@ -150,6 +151,11 @@ const CALLS: &[(&str, &[Role])] = &[
 #[must_use]
 pub fn callers(path: &str) -> Option<&'static [Role]> {
     CALLS.iter().find(|(call, _)| *call == path).map(|(_, roles)| *roles)
+}
+
+/// Whether the role `reader` is enough for `path`.
+pub(crate) fn is_for_readers(path: &str) -> bool {
+    callers(path).is_some_and(|roles| roles.contains(&Reader))
 }
 
 /// Selects the admission budget of a call (see [`crate::ListenerPolicy::admission`]).

@@ -324,12 +324,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_running_client_keeps_its_namespaces() {
+    async fn a_running_client_keeps_its_namespaces_and_its_roles_in_them() {
         let fixture = Fixture::new();
         let limited = |namespace| fixture.writer().limited_to(&[namespace]).unwrap();
         let trust = fixture.trust("client", &limited("a"));
         let validity = Validity::lasting(SystemClock.wall_ms(), DAY);
-        write(&fixture.path("client"), &fixture.root, &limited("b"), &[], validity).unwrap();
+        write(&fixture.path("client"), &fixture.root, &limited("a:reader"), &[], validity).unwrap();
         let status = until("the reload fails", async || trust.status().filter(|it| !it.reload_error.is_empty())).await;
         assert!(status.reload_error.contains("restart the client"), "{status:?}");
         assert_eq!(*trust.identity().unwrap(), limited("a"));

@@ -6,10 +6,10 @@
 /// Why a call cannot reach into another namespace.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Access {
-    /// The request has `namespace` fields, and the caller must be allowed to use each.
+    /// The request has `namespace` fields, and the caller must have a role for the call in each.
     Named,
     /// The request names a grant or a pin, and the service checks its writer ID. The caller's writer IDs are bound to
-    /// its namespaces, so each of their grants and pins came from a `Named` call.
+    /// its namespaces and its roles in them, so each of their grants and pins came from a `Named` call.
     Owned,
     /// The request names tickets, which are random and come only from `Named` calls.
     Ticket,
@@ -41,6 +41,7 @@ const CALLS: &[(&str, Access)] = &[
     ("/quarry.v1.DataNode/Commit", Owned),
     ("/quarry.v1.DataNode/Close", Owned),
     ("/quarry.v1.DataNode/RegionRecord", Cluster),
+    ("/quarry.v1.DataNode/ReadFrames", Named),
     ("/quarry.v1.DataNode/ReportDamage", Named),
     ("/quarry.v1.Durability/GrantWith", Named),
     ("/quarry.v1.Durability/Locate", Named),

@@ -1,10 +1,11 @@
 //! The layer of a node's gRPC server that confines a client to the namespaces in its certificate. It passes the calls
-//! of such a client through [`Limited`], and all other calls straight to the service.
+//! of a client that may not read everything through [`Limited`], and all other calls straight to the service.
 
 use super::{NamespaceNames, limited::Limited};
 use crate::guard::Caller;
 use bytes::Bytes;
 use futures::future::{BoxFuture, Either};
+use quarry_proto::protocol;
 use std::{
     error::Error,
     sync::Arc,
@@ -15,20 +16,32 @@ use tower::{Layer, Service};
 
 /// A layer that confines limited clients. It belongs inside [`crate::Guard`] and [`crate::Admission`].
 #[derive(Clone)]
-pub struct Scope(Arc<dyn NamespaceNames>);
+pub struct Scope {
+    pub(super) names: Arc<dyn NamespaceNames>,
+    /// Whether the directory's feed loses its read keys now.
+    pub(super) withholds_keys: Arc<dyn Fn() -> bool + Send + Sync>,
+}
 
 impl Scope {
-    /// Creates the layer.
+    /// Creates a layer that always withholds read keys.
     #[must_use]
     pub fn new(names: Arc<dyn NamespaceNames>) -> Self {
-        Self(names)
+        Self { names, withholds_keys: Arc::new(|| true) }
     }
 
-    /// The checks for `caller`, if it is limited.
-    pub(crate) fn limited(&self, caller: &Caller) -> Option<Limited> {
-        match caller {
-            Caller::Known(it) if it.is_limited() => {
-                Some(Limited { identity: Arc::clone(it), names: Arc::clone(&self.0) })
+    /// Withholds read keys only while `condition` holds. Until an upgrade is finished, not every data node can serve
+    /// a client that has none.
+    #[must_use]
+    pub fn withholding_keys_if(self, condition: impl Fn() -> bool + Send + Sync + 'static) -> Self {
+        Self { withholds_keys: Arc::new(condition), ..self }
+    }
+
+    /// The checks for the caller of `request`, unless it may read everything.
+    pub(crate) fn limited<B>(&self, request: &http::Request<B>) -> Option<Limited> {
+        match request.extensions().get::<Caller>()? {
+            Caller::Known(it) if !it.reads_everything() => {
+                let protocol = protocol::newest_of(request.headers());
+                Some(Limited { identity: Arc::clone(it), scope: self.clone(), protocol })
             }
             Caller::Known(_) | Caller::Unchecked => None,
         }
@@ -67,8 +80,7 @@ where
     fn call(&mut self, request: http::Request<In>) -> Self::Future {
         // The router would box the body anyway, and does not box it twice.
         let request = request.map(Body::new);
-        let client = request.extensions().get::<Caller>().and_then(|caller| self.scope.limited(caller));
-        let client = match client {
+        let client = match self.scope.limited(&request) {
             Some(client) if !request.uri().path().starts_with("/grpc.health.") => client,
             _ => return Either::Left(self.inner.call(request)),
         };
@@ -91,6 +103,7 @@ mod tests {
     use super::*;
     use crate::{
         identity::Identity,
+        permissions::callers,
         scope::{access::access, unary::Unary},
     };
     use prost::Message as _;
@@ -128,7 +141,8 @@ mod tests {
         let service = service_fn(move |_: http::Request<Body>| {
             std::future::ready(Ok::<_, Infallible>(http::Response::new(body(&reply))))
         });
-        let request = http::Request::builder().uri(path).extension(caller).body(request).unwrap();
+        let head = http::Request::builder().uri(path).header(protocol::HEADER, "1-2").extension(caller);
+        let request = head.body(request).unwrap();
         let response = Scope::new(Arc::new(Names)).layer(service).oneshot(request).await.unwrap();
         match Status::from_header_map(response.headers()) {
             Some(status) => Err(Refusal::from_status(&status).unwrap()),
@@ -156,6 +170,25 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_read_only_namespace_admits_exactly_the_calls_of_a_reader() {
+        for it in CALLS.iter().filter(|it| access(it.path).is_some()) {
+            let is_read = callers(it.path).unwrap().contains(&Role::Reader);
+            for field in it.request {
+                let send = |ids: &[u32]| {
+                    let request: Vec<u8> = ids.iter().flat_map(|id| field.message_with(NamespaceId(*id))).collect();
+                    call(&["ours", "theirs:reader"], it.path, body(&request), Vec::new())
+                };
+                assert!(send(&[1, 3]).await.is_ok(), "{}", it.path);
+                for ids in [&[2][..], &[1, 2], &[2, 1]] {
+                    let refusal = send(ids).await.err().map(|refusal| refusal.to_string());
+                    assert_eq!(refusal.is_none(), is_read, "{}", it.path);
+                    assert!(refusal.is_none_or(|it| it.contains("\"theirs\", which these credentials may only read")));
+                }
+            }
+        }
+    }
+
+    #[tokio::test]
     async fn an_unclassified_call_is_denied_only_to_limited_clients() {
         for path in ["/quarry.v1.Control/Frobnicate", "/quarry.v1.Admin/Status"] {
             assert!(matches!(call(&["ours"], path, body(&[]), Vec::new()).await, Err(Refusal::Forbidden(_))));
@@ -171,6 +204,22 @@ mod tests {
         assert!(send(valid).await.is_ok());
         for invalid in [valid.repeat(2).as_str(), &valid[..6], &valid[..3], "\x01\0\0\0\x02\x10\x01", ""] {
             assert!(matches!(send(invalid).await, Err(Refusal::Malformed(_))), "{invalid:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_limited_client_of_the_previous_release_is_told_to_upgrade_once_keys_are_withheld() {
+        let writer = Identity::client(ClusterUuid([3; 16]), &[Role::Writer], "x").unwrap();
+        for (namespaces, withholds, is_refused) in
+            [(&["ours"][..], true, true), (&["ours"], false, false), (&[], true, false)]
+        {
+            let caller = Caller::Known(Arc::new(writer.clone().limited_to(namespaces).unwrap()));
+            let head = http::Request::builder().uri("/quarry.v1.Control/Describe").header(protocol::HEADER, "1");
+            let service = service_fn(|_| std::future::ready(Ok::<_, Infallible>(http::Response::new(body(&[])))));
+            let scoped = Scope::new(Arc::new(Names)).withholding_keys_if(move || withholds).layer(service);
+            let response = scoped.oneshot(head.extension(caller).body(body(&[])).unwrap()).await.unwrap();
+            let status = Status::from_header_map(response.headers());
+            assert_eq!(status.is_some_and(|it| it.message().contains("0.5.0 or later (upgrade it)")), is_refused);
         }
     }
 

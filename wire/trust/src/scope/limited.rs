@@ -1,23 +1,30 @@
 //! Checks the requests of a client whose certificate lists namespaces, and removes all other namespaces from its
 //! replies. The `Scope` layer calls it for unary calls, and the multiplexer for the calls on a stream.
+//!
+//! It also removes the read keys from the directory's feed. That is all it does for an administrator who is no reader.
 
 use super::{
-    NamespaceNames,
+    Scope,
     access::{Access, access},
     unary::Unary,
 };
-use crate::{guard::forbidden, identity::Identity};
+use crate::{guard::forbidden, identity::Identity, permissions::is_for_readers};
 use bytes::Bytes;
 use prost::{DecodeError, Message as _};
-use quarry_proto::{calls::Call, multiplex::Dispatch, refusal::Refusal, v1};
+use quarry_proto::{calls::Call, multiplex::Dispatch, records, refusal::Refusal, v1};
 use quarry_wire::ids::NamespaceId;
 use std::sync::Arc;
 use tonic::{Request, Status, body::Body};
 
-/// A limited client, and the checks of its calls.
+/// The protocol version from which a client can read without keys.
+const KEYLESS_PROTOCOL: u32 = 2;
+
+/// A client that may not read everything, and the checks of its calls.
 pub(crate) struct Limited {
     pub(super) identity: Arc<Identity>,
-    pub(super) names: Arc<dyn NamespaceNames>,
+    pub(super) scope: Scope,
+    /// The newest protocol version that the client supports.
+    pub(super) protocol: u32,
 }
 
 impl Limited {
@@ -54,7 +61,15 @@ impl Limited {
 
     fn classify(&self, path: &str) -> Result<(&'static Call, Access), Status> {
         let refuse = || self.refuse(path, "a client that is not limited to namespaces".to_owned());
-        Call::at(path).zip(access(path)).ok_or_else(refuse)
+        if !self.identity.is_limited() {
+            return Call::at(path).zip(Some(Access::Cluster)).ok_or_else(refuse);
+        }
+        let (call, access) = Call::at(path).zip(access(path)).ok_or_else(refuse)?;
+        if self.protocol < KEYLESS_PROTOCOL && call.returns_changes() && (self.scope.withholds_keys)() {
+            let expected = "release 0.5.0 or later (upgrade it), because its credentials are limited to namespaces";
+            return Err(Refusal::malformed("client", expected, "an older one").into());
+        }
+        Ok((call, access))
     }
 
     async fn check_namespaces(&self, call: &Call, request: &[u8]) -> Result<(), Status> {
@@ -64,13 +79,17 @@ impl Limited {
             return Err(Refusal::malformed("namespace", "the ID of a namespace", "none").into());
         }
         for id in ids {
-            let name = match self.names.name(id) {
+            let name = match self.scope.names.name(id) {
                 Some(name) => name,
-                None => self.names.discover(id).await?,
+                None => self.scope.names.discover(id).await?,
             };
             if !self.identity.may_use(&name) {
                 // The refusal omits the name: otherwise a caller could list all namespaces by trying their IDs.
                 let expected = format!("a client with credentials for {id} (quarry keys client --namespace)");
+                return Err(self.refuse(call.path, expected));
+            }
+            if !self.identity.may_write(&name) && !is_for_readers(call.path) {
+                let expected = format!("a writer of the namespace {name:?}, which these credentials may only read");
                 return Err(self.refuse(call.path, expected));
             }
         }
@@ -112,6 +131,10 @@ impl Limited {
     fn keep_own(&self, changes: &mut v1::Changes) {
         changes.namespaces.retain(|namespace| self.identity.may_use(&namespace.name));
         changes.deleted_namespaces.retain(|id| self.may_use(*id));
+        // This asks after the reply was made, so a key from the rotation that follows the upgrade cannot slip through.
+        if (self.scope.withholds_keys)() {
+            changes.keyless_records = records::withhold_keys(&mut changes.records);
+        }
     }
 
     fn own_policies(&self, reply: &[u8]) -> Result<Vec<u8>, DecodeError> {
@@ -128,6 +151,6 @@ impl Limited {
     }
 
     fn may_use(&self, id: u32) -> bool {
-        self.names.name(NamespaceId(id)).is_some_and(|name| self.identity.may_use(&name))
+        self.scope.names.name(NamespaceId(id)).is_some_and(|name| self.identity.may_use(&name))
     }
 }

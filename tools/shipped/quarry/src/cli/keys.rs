@@ -59,8 +59,9 @@ pub(crate) enum KeysCommand {
         /// The client's name in logs and errors. Writers with the same name may end each other's grants.
         #[arg(long)]
         name: String,
-        /// Limit a writer or reader to the namespace with this name; may be repeated. Default: all namespaces.
-        #[arg(long = "namespace", value_name = "NAME")]
+        /// Limit a writer or reader to the namespace with this name; may be repeated. With NAME:reader, a writer may
+        /// only read it. Default: all namespaces.
+        #[arg(long = "namespace", value_name = "NAME[:ROLE]")]
         namespaces: Vec<String>,
         /// The file to create, or the credentials to replace.
         #[arg(long, value_name = "FILE")]

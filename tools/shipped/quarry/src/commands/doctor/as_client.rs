@@ -36,7 +36,8 @@ pub(super) async fn check(cluster: &Cluster, trust: &Trust, timeout: Duration, f
     }
     for name in trust.identity().iter().flat_map(|identity| identity.namespaces()) {
         findings.push(if changes.namespaces.iter().any(|it| it.name == name) {
-            Finding::ok("namespace", name)
+            let may_write = trust.identity().is_some_and(|identity| identity.may_write(name));
+            Finding::ok("namespace", format!("{name}, as a {}", if may_write { "writer" } else { "reader" }))
         } else {
             Finding::warn("namespace", format!("{name} does not exist"), "ask an administrator to create it")
         });
