@@ -61,8 +61,9 @@ pub(crate) struct PodArgs {
     /// The permanent number of shards of a cluster in Kubernetes; 1 in a new cluster.
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=i64::from(SHARDS_MAX)))]
     pub(crate) shards: Option<u32>,
-    /// Add a Kubernetes namespace whose pods may read and write; may be repeated.
-    #[arg(long = "client-namespace", value_name = "NAMESPACE", value_delimiter = ',')]
+    /// Add a Kubernetes namespace whose pods may read and write; may be repeated. A list limits them to these
+    /// namespaces of Quarry, as in engines=kv,models:reader, which may only read models.
+    #[arg(long = "client-namespace", value_name = "NAMESPACE[=LIST]")]
     pub(crate) client_namespaces: Vec<String>,
     /// Give a pod that has lost its volume a new node number and new keys; may be repeated.
     #[arg(long, value_name = "POD")]

@@ -1,6 +1,7 @@
 //! `quarry cluster files --kubernetes`. The long test `kubernetes` runs pods with its Secrets.
 
 use crate::{cluster::contents, code, quarry, text};
+use quarry_trust::revoked::Issued;
 use std::{collections::BTreeMap, fs, os::unix::fs::PermissionsExt as _, path::Path};
 
 fn run(dir: &Path, arguments: &str) -> String {
@@ -68,6 +69,27 @@ fn secrets_have_all_keys_but_the_root_key_and_a_renewal_changes_only_credentials
 }
 
 #[test]
+fn the_limit_of_a_client_namespace_stays_until_another_replaces_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    let issued = |namespace| Issued::from_pem(secrets(dir, namespace)["quarry-client/client.pem"].as_bytes()).unwrap();
+    run(dir, "cluster files --kubernetes quarry --client-namespace engines,jobs --client-namespace team=ckpt,kv");
+    assert_eq!(issued("team").identity.limit(), ["ckpt", "kv"]);
+    let unlimited = issued("engines");
+    assert!(!unlimited.identity.is_limited());
+
+    let steps = run(dir, "cluster files --kubernetes --client-namespace engines=kv,models:reader");
+    assert!(steps.contains(&format!("revoke serial {} ", unlimited.serial.0)), "{steps}");
+    assert_eq!(issued("engines").identity.limit(), ["kv", "models:reader"]);
+    assert!(run(dir, "cluster files --kubernetes --client-namespace engines").contains("nothing to change"));
+
+    fs::remove_file(dir.join("cluster/client-team.pem")).unwrap();
+    assert!(!run(dir, "cluster files --kubernetes --renew").contains("new limit"));
+    let limits = ["engines", "team", "jobs"].map(|namespace| issued(namespace).identity.limit().join(","));
+    assert_eq!(limits, ["kv,models:reader", "ckpt,kv", ""]);
+}
+
+#[test]
 fn a_pod_never_gets_a_number_that_was_used() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
@@ -112,6 +134,10 @@ fn a_mistaken_command_writes_nothing() {
     run(dir, "cluster files --kubernetes quarry");
     assert_refused(dir, "--kubernetes other", "has the namespace quarry");
     assert_refused(dir, "--kubernetes --client-namespace a/b", "lower-case");
+    assert_refused(dir, "--kubernetes --client-namespace a=", "the name of a namespace");
+    assert_refused(dir, "--kubernetes --client-namespace a=kv,b=kv", "the name of a namespace");
+    assert_refused(dir, "--kubernetes --client-namespace a=kv:admin", "the role after a namespace");
+    assert_refused(dir, "--kubernetes --client-namespace quarry=kv", "cannot be limited");
     assert_refused(dir, "--kubernetes --replace quarry-meta-3", "has no pod");
     assert_refused(dir, "--kubernetes --shards 2", "bootstrap.toml has 1");
     fs::write(dir.join("hosts.toml"), "nodes.meta-1 = 'a'").unwrap();

@@ -1,6 +1,6 @@
 //! The folder of a cluster's files: adds the keys and credentials that it still lacks, for hosts and for pods alike.
 //!
-//! The root key and the signing keys are never replaced. Credentials are replaced only with `--renew`.
+//! The root key and the signing keys are never replaced. Credentials are replaced only with `--renew`, or for a new limit.
 
 use super::{
     changes::{Access, Changes, IfDifferent},
@@ -20,7 +20,7 @@ use quarry_tools_common::{
     output::plural,
 };
 use quarry_trust::{Identity, revoked::Issued};
-use quarry_wire::certificate::Role;
+use quarry_wire::{certificate::Role, ids::CertificateSerial};
 use std::{fs, path::Path};
 
 pub(super) const DEFAULT_NAME: &str = "cluster";
@@ -148,23 +148,57 @@ impl<'a> ClusterFolder<'a> {
 
     pub(super) fn add_client(&mut self, file: &str, roles: &[Role], name: &str) -> Result<(), Failure> {
         let path = self.path.join(file);
-        // A renewal must not widen credentials that the operator has narrowed.
-        if let Some(issued) = fs::read(&path).ok().and_then(|pem| Issued::from_pem(&pem)) {
-            if issued.identity.cluster() != self.root.cluster {
-                return Err(Failure::new(Code::Conflict, format!("{} belongs to another cluster", path.display())));
-            }
-            return self.add_credentials(&path, &issued.identity, &[]);
-        }
-        let identity = Identity::client(self.root.cluster, roles, name).map_err(Failure::error)?;
+        let identity = self.client_identity(self.existing_client(&path)?.as_ref(), roles, name)?;
         self.add_credentials(&path, &identity, &[])
+    }
+
+    /// Like [`Self::add_client`], but replaces credentials that have another limit, and then returns their serial.
+    pub(super) fn add_limited_client(
+        &mut self,
+        file: &str,
+        name: &str,
+        limit: &[String],
+    ) -> Result<Option<CertificateSerial>, Failure> {
+        let path = self.path.join(file);
+        let existing = self.existing_client(&path)?;
+        let identity = self.client_identity(existing.as_ref(), CLIENT_ROLES, name)?.limited_to(limit);
+        let identity = identity.map_err(|error| Failure::usage(format!("the limit of {name} is invalid: {error}")))?;
+        let outdated = existing.filter(|issued| *issued.identity != identity);
+        if outdated.is_some() {
+            self.issue(&path, &identity, &[])?;
+        } else {
+            self.add_credentials(&path, &identity, &[])?;
+        }
+        Ok(outdated.map(|issued| issued.serial))
+    }
+
+    fn existing_client(&self, path: &Path) -> Result<Option<Issued>, Failure> {
+        let issued = fs::read(path).ok().and_then(|pem| Issued::from_pem(&pem));
+        if issued.as_ref().is_some_and(|it| it.identity.cluster() != self.root.cluster) {
+            return Err(Failure::new(Code::Conflict, format!("{} belongs to another cluster", path.display())));
+        }
+        Ok(issued)
+    }
+
+    fn client_identity(&self, existing: Option<&Issued>, roles: &[Role], name: &str) -> Result<Identity, Failure> {
+        match existing {
+            // A renewal must not widen credentials that the operator has narrowed.
+            Some(issued) => Ok(Identity::clone(&issued.identity)),
+            None => Identity::client(self.root.cluster, roles, name).map_err(Failure::error),
+        }
     }
 
     fn add_credentials(&mut self, path: &Path, identity: &Identity, hosts: &[String]) -> Result<(), Failure> {
         keys::check_replaceable(path)?;
         if self.renews || !path.exists() {
-            let pem = credentials::issue(&self.root, identity, hosts, self.validity).map_err(Failure::of)?;
-            self.changes.file(path, Access::Caller, &pem, IfDifferent::Replace)?;
+            self.issue(path, identity, hosts)?;
         }
+        Ok(())
+    }
+
+    fn issue(&mut self, path: &Path, identity: &Identity, hosts: &[String]) -> Result<(), Failure> {
+        let pem = credentials::issue(&self.root, identity, hosts, self.validity).map_err(Failure::of)?;
+        self.changes.file(path, Access::Caller, &pem, IfDifferent::Replace)?;
         Ok(())
     }
 

@@ -21,6 +21,7 @@ use quarry_tools_common::{
     exit::{Code, Failure, Format},
     output::shell_word,
 };
+use quarry_wire::ids::CertificateSerial;
 use std::{fs, path::Path};
 
 const DEFAULT_POD_COUNT: usize = 3;
@@ -49,7 +50,7 @@ pub(super) async fn run(args: &FilesArgs, format: Format) -> Result<(), Failure>
     // The map comes before the keys, so that the next command completes an interrupted one.
     folder.add_derived(PODS_FILE, &toml::to_string(&pods).map_err(Failure::error)?)?;
     folder.add_all(&nodes, shards)?;
-    add_secrets(&mut folder, &pods)?;
+    let limit_steps = add_secrets(&mut folder, &pods)?;
     let namespaces: String = pods.namespaces().into_iter().map(|name| manifests::namespace(name)).collect();
     folder.add_derived(NAMESPACES_FILE, &namespaces)?;
     folder.add_derived(VALUES_FILE, &manifests::chart_values(&pods, shards))?;
@@ -63,6 +64,7 @@ pub(super) async fn run(args: &FilesArgs, format: Format) -> Result<(), Failure>
     if !folder.is_new {
         result.extend(pods.steps_since(&earlier));
     }
+    result.extend(limit_steps);
     folder.finish(&result.join("\n"), args.dry_run, format).await
 }
 
@@ -130,12 +132,14 @@ fn changed(mut pods: Pods, args: &PodArgs) -> Result<Pods, String> {
             None => {}
         }
     }
-    pods.client_namespaces.extend(args.client_namespaces.iter().cloned());
+    pods.add_clients(&args.client_namespaces);
     Ok(pods)
 }
 
-/// Adds a file for each namespace, so that a team can be given its own.
-fn add_secrets(folder: &mut ClusterFolder<'_>, pods: &Pods) -> Result<(), Failure> {
+/// Adds a file for each namespace, so that a team can be given its own. Returns what the operator must do for
+/// each limit that has changed.
+fn add_secrets(folder: &mut ClusterFolder<'_>, pods: &Pods) -> Result<Vec<String>, Failure> {
+    let mut steps = Vec::new();
     let secrets = folder.path.join(SECRETS_FOLDER);
     folder.changes.folder(&secrets, Access::Caller);
     for namespace in pods.namespaces() {
@@ -143,12 +147,26 @@ fn add_secrets(folder: &mut ClusterFolder<'_>, pods: &Pods) -> Result<(), Failur
             node_objects(folder, pods)? + &optional_secrets(folder, namespace)?
         } else {
             let credentials = format!("client-{namespace}.pem");
-            folder.add_client(&credentials, CLIENT_ROLES, namespace)?;
+            match pods.limits.get(namespace) {
+                Some(limit) => {
+                    let replaced = folder.add_limited_client(&credentials, namespace, limit)?;
+                    steps.extend(replaced.map(|serial| limit_step(namespace, serial)));
+                }
+                None => folder.add_client(&credentials, CLIENT_ROLES, namespace)?,
+            }
             client_secret(folder, namespace, &credentials)?
         };
         folder.changes.file(&secrets.join(format!("{namespace}.yaml")), Access::Caller, &yaml, IfDifferent::Replace)?;
     }
-    Ok(())
+    Ok(steps)
+}
+
+/// A running client keeps the limit with which it started.
+fn limit_step(namespace: &str, replaced: CertificateSerial) -> String {
+    format!(
+        "{namespace} has a new limit: after applying, restart its pods, and revoke serial {} with quarry keys revoke, because the earlier credentials stay valid",
+        replaced.0
+    )
 }
 
 /// The objects without which no node starts. Each role has its own Secret, so a data node never sees a meta node's key.

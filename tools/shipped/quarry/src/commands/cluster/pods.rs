@@ -10,7 +10,7 @@ use super::{
 };
 use quarry_tools_common::member::Member;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// One of the two StatefulSets.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -60,6 +60,9 @@ pub(super) struct Pods {
     meta: Vec<u64>,
     data: Vec<u64>,
     retired: BTreeSet<u64>,
+    /// Quarry's namespaces with their roles, for each client namespace whose credentials are limited.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) limits: BTreeMap<String, Vec<String>>,
 }
 
 impl Pods {
@@ -114,10 +117,32 @@ impl Pods {
         Err(format!("the cluster has no pod {name:?}: name one such as quarry-meta-0 or quarry-datanode-0"))
     }
 
+    /// Adds the values of `--client-namespace`. A list replaces an earlier command's, and a bare name keeps that.
+    pub(super) fn add_clients(&mut self, values: &[String]) {
+        let mut limits: BTreeMap<String, Vec<String>> = BTreeMap::new();
+        let split = |list: &str| list.split(',').map(str::to_owned).collect::<Vec<_>>();
+        for value in values {
+            match value.split_once('=') {
+                Some((name, list)) => limits.entry(name.to_owned()).or_default().extend(split(list)),
+                None => self.client_namespaces.extend(split(value)),
+            }
+        }
+        self.client_namespaces.extend(limits.keys().cloned());
+        self.limits.extend(limits);
+    }
+
     /// The nodes that need keys. Refuses the mistakes of an edited file.
     pub(super) fn nodes(&self) -> Result<Vec<Node>, String> {
         for name in self.namespaces() {
             check_namespace(name)?;
+        }
+        for (name, list) in &self.limits {
+            if *name == self.namespace {
+                return Err(format!("{name} is the nodes' namespace, and cannot be limited: give the clients another"));
+            }
+            if !self.client_namespaces.contains(name) || list.is_empty() {
+                return Err(format!("the limit of {name} is empty, or that is no client namespace: remove the limit"));
+            }
         }
         if let Some(number) = self.retired.iter().find(|number| self.runs(**number)) {
             return Err(format!("node {number} is retired, so no pod can run it"));
