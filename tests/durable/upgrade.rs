@@ -5,7 +5,7 @@
 
 use crate::support::{assert_values, crash, put_all};
 use quarry_client::{
-    Client, Cluster, Namespace, NamespaceSpec, Objects, ObjectsSpec,
+    Client, Cluster, Namespace, NamespaceSpec, Objects, ObjectsSpec, Options,
     blocks::{BlockClient, BlockKey, BlockOptions, Group},
 };
 use quarry_local::{LocalCluster, built_binary};
@@ -183,6 +183,37 @@ impl Load {
     }
 }
 
+/// Clients of both builds whose credentials are limited to namespaces.
+struct Limited {
+    credentials: String,
+    client: Client,
+}
+
+impl Limited {
+    async fn connect(cluster: &TestCluster) -> Self {
+        let [root, credentials] = ["root.key", "limited.pem"].map(|it| cluster.dir().join(it).display().to_string());
+        let limit = ["--role", "reader", "--name", "limited", "--namespace", "values"];
+        let make = [&["keys", "client", "--root", &root, "--out", &credentials][..], &limit].concat();
+        tools::run_binary(&Build::Released.binary("quarry"), &make).await.expect_success();
+        let file = Cluster::from_file(cluster.cluster_file()).unwrap().with_credentials(&credentials);
+        Self {
+            credentials,
+            client: Client::connect(file, Options { timeout: TIMEOUT, ..Options::default() }).await.unwrap(),
+        }
+    }
+
+    /// Reads a value with the new client, and returns whether a data node has ever served it.
+    async fn is_served(&self) -> bool {
+        assert_values(&self.client.namespace("values").await.unwrap(), [0], VALUE_BYTES).await;
+        self.client.stats().control_calls.contains_key("ReadFrames")
+    }
+
+    async fn get_with_released(&self, cluster: &TestCluster) -> CommandOutput {
+        let get = ["get", "--namespace", "values", "released/0", "--credentials", &self.credentials];
+        Build::Released.run(&cluster.cluster_file(), "quarry", &get).await
+    }
+}
+
 async fn connect_engine(cluster: &TestCluster) -> BlockClient {
     let mut options = BlockOptions::new("kv");
     options.budget = TIMEOUT;
@@ -219,16 +250,26 @@ async fn the_last_release_is_updated_and_rolled_back_under_load() {
     let back = members.iter().rev().map(|member| (*member, Build::Released));
     let update = async {
         load.wait_for_progress().await;
-        for (member, build) in forward().chain(back).chain(forward()) {
+        let limited = Limited::connect(&cluster).await;
+        for (step, (member, build)) in (1..).zip(forward().chain(back).chain(forward())) {
+            if step == 3 * members.len() {
+                let refusal = cluster.raft_admin(&["finish-upgrade"]).await.expect_failure();
+                assert!(refusal.contains("update them first: 103"), "{refusal}");
+            }
             eprintln!("restarting {member} with {build:?}");
             installation.restart(&mut cluster, member, build).await;
             load.wait_for_progress().await;
             assert_hits(&engine).await;
             assert_hits(&connect_engine(&cluster).await).await;
+            assert!(!limited.is_served().await && limited.get_with_released(&cluster).await.succeeded());
             let hashes = cluster.raft_admin(&["hash"]).await.expect_success();
             assert!(hashes["groups"].as_array().unwrap().iter().all(|it| it["verdict"] == "same"), "{hashes}");
         }
         assert_eq!(cluster.raft_admin(&["finish-upgrade"]).await.expect_success()["state_version"], 13);
+        soon("the new limited client is served, and fails no read", async || limited.is_served().await.then_some(()))
+            .await;
+        let refusal = limited.get_with_released(&cluster).await.expect_failure();
+        assert!(refusal.contains("0.5.0 or later (upgrade it)"), "{refusal}");
         load.wait_for_progress().await;
         load.is_stopped.set(true);
     };

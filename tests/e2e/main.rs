@@ -31,6 +31,7 @@ mod restores;
 mod revocations;
 mod revoked;
 mod revoked_credentials;
+mod secrets;
 mod shards;
 mod stripes;
 mod tier;

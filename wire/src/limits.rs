@@ -40,6 +40,10 @@ pub const KEYS_PER_CALL_MAX: usize = 4096;
 pub const COMMAND_BYTES_MAX: usize = 32 << 10;
 /// Largest gRPC message that any server accepts, in bytes.
 pub const MESSAGE_BYTES_MAX: usize = 4 << 20;
+/// The longest range of a region that a data node serves in one call.
+pub const SERVED_BYTES_MAX: u64 = 3 << 20;
+// The range travels in one message.
+const _: () = assert!(SERVED_BYTES_MAX < MESSAGE_BYTES_MAX as u64);
 /// A page or range of up to this size is streamed: a read by RDMA would cost another round trip.
 pub const STREAMED_BYTES_MAX: u64 = 64 << 10;
 /// Maximum lifetime of a grant. Grants cannot be renewed.

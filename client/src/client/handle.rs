@@ -176,7 +176,8 @@ impl Client {
     }
 
     /// Tests the path to every live data node by a call and a one-sided read of 16 KiB. Each probe gets `limit`, once the
-    /// name of its node has resolved.
+    /// name of its node has resolved. A limited client with only the role `reader` does not use the fabric, and tests
+    /// only its calls.
     ///
     /// # Errors
     /// [`CallError`] if no meta node lists the data nodes.

@@ -9,6 +9,7 @@
 //! | --- | --- |
 //! | `registry.rs`, `upkeep.rs` | open and close the endpoints |
 //! | `transfer.rs`, `source.rs` | run one write or read |
+//! | `served.rs` | reads by calls instead, for a client without read keys |
 //! | `flow.rs` | fits large transfers to the speed of a path |
 //! | `monitor.rs`, `probe.rs` | probe the paths on which transfers have failed |
 //! | `rails/` | chooses among the rails of a node |
@@ -24,12 +25,14 @@ pub(crate) mod probe;
 pub(crate) mod provider;
 pub(crate) mod rails;
 mod registry;
+mod served;
 mod source;
 mod transfer;
 pub(crate) mod upkeep;
 
 pub(crate) use crate::session::paths::Direction;
 pub(crate) use registry::Endpoints;
+pub(crate) use served::ServedRegion;
 pub(crate) use source::Source;
 pub(crate) use transfer::{Target, transfer_time};
 

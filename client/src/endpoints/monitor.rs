@@ -63,6 +63,7 @@ async fn probe_until_working(session: &Session, prober: &Prober<'_>, node: NodeI
             if fault == PathFault::NoReply {
                 // TCP retransmits ever more rarely, so the old connection may stay silent long after the fault.
                 session.control.disconnect(node);
+                prober.endpoints.disconnect_served(node);
             }
             let is_current = session.control.describe(Instant::now() + META_TIMEOUT).await.is_ok();
             if is_current && !session.control.view().read().live_nodes().contains(&node) {

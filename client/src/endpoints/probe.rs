@@ -3,10 +3,13 @@
 //! Neither would do alone. A firewall may pass only gRPC, and an RDMA card serves reads for a frozen process. The read
 //! uses an endpoint of its own, so that it neither queues behind transfers nor ends them. Its bytes are discarded.
 //!
+//! A client without read keys has a range served instead. For a diagnosis it also reads the node's probe target, if it
+//! needs the fabric for its writes.
+//!
 //! `monitor.rs` probes the suspects, and `Client::probe_paths` all nodes. See `docs/internals/slow-nodes.md` for all
 //! rules about slow and failed nodes.
 
-use super::{Endpoints, provider::NotReady, rails::RailKey};
+use super::{Endpoints, ServedRegion, provider::NotReady, rails::RailKey};
 use crate::session::{Session, retry::Fault};
 use futures::{StreamExt as _, stream};
 use parking_lot::Mutex;
@@ -69,7 +72,8 @@ pub(crate) async fn probe_all(
     limit: Duration,
     loaded_by: Instant,
 ) -> Vec<PathProbe> {
-    let ready = &endpoints.ready(loaded_by).await.map_err(|error| match error {
+    let loaded = if session.uses_fabric() { endpoints.ready(loaded_by).await } else { Ok(()) };
+    let ready = &loaded.map_err(|error| match error {
         NotReady::Fabric(error) => PathError::from(error),
         NotReady::TimedOut => PathError::NotProbed { why: format!("timed out {}", NotReady::TIMEOUT_REASON) },
     });
@@ -82,10 +86,15 @@ pub(crate) async fn probe_all(
             Ok(()) => {
                 let prober = Prober::new(session, endpoints);
                 let attempt = || prober.probe(node, Instant::now() + limit, limit / 4, pending());
-                match attempt().await {
+                let outcome = match attempt().await {
                     // The second attempt has another rail, or the new read key.
                     Err(PathError::NotProbed { .. }) => attempt().await,
                     outcome => outcome,
+                };
+                if outcome.is_ok() && session.is_served() && session.uses_fabric() {
+                    prober.read_probe_target(node, Instant::now() + limit).await
+                } else {
+                    outcome
                 }
             }
             Err(error) => Err(error.clone()),
@@ -99,7 +108,7 @@ pub(crate) async fn probe_all(
 /// Runs probes, at most one per node at a time.
 pub(crate) struct Prober<'a> {
     session: &'a Session,
-    endpoints: &'a Endpoints,
+    pub(super) endpoints: &'a Endpoints,
     /// The endpoint and the buffer of each node whose last probe passed.
     idle: Mutex<BTreeMap<NodeId, Connection>>,
 }
@@ -137,6 +146,9 @@ impl<'a> Prober<'a> {
             record = self.record(node, deadline) => record?,
             () = &mut timed_out => return Err(PathError::NoReply { why: NO_ANSWER.to_owned() }),
         };
+        if self.session.is_served() {
+            return self.read_served(&record, deadline, timed_out).await;
+        }
         let rails = &self.endpoints.rails;
         if rails.is_unprepared(&record, true) {
             rails.prepare(&record, true, deadline).await;
@@ -165,6 +177,45 @@ impl<'a> Prober<'a> {
         }
     }
 
+    /// Has the first bytes of the region served, because only a large reply shows a wrong MTU. A client that knows no
+    /// namespace can read nothing, and passes.
+    async fn read_served(
+        &self,
+        &RegionRecord { region, incarnation, .. }: &RegionRecord,
+        deadline: Instant,
+        timed_out: impl Future<Output = ()>,
+    ) -> Result<(), PathError> {
+        let control = &self.session.control;
+        let began = Instant::now();
+        let Some(namespace) = control.view().read().namespaces().next().map(|it| it.id) else { return Ok(()) };
+        let request = ServedRegion { namespace, region, incarnation }.request(&(0..PROBE_BYTES.into()));
+        let request = rpc::read_frames(&request).into_encoded();
+        let why = tokio::select! {
+            biased;
+            reply = control.send_to_node(region.node, &request, deadline, false) => match reply {
+                Ok(_) | Err(Fault::Refused(_)) => return Ok(()),
+                Err(fault) => fault.to_string(),
+            },
+            () = timed_out => NO_ANSWER.to_owned(),
+        };
+        if control.paths.has_completed_since(region.node, began) {
+            return Err(PathError::NotProbed { why: "its link is congested".to_owned() });
+        }
+        Err(PathError::NoReply { why: format!("small replies arrive, but a large one does not: {why}") })
+    }
+
+    /// Tests the fabric without a read key.
+    async fn read_probe_target(&self, node: NodeId, deadline: Instant) -> Result<(), PathError> {
+        let record = self.record(node, deadline).await?;
+        let key = self.endpoints.rails.probe_target(&record, deadline).await;
+        let key = key.ok_or_else(|| PathError::NotProbed { why: "it has opened no probe target".to_owned() })?;
+        let fabric = FabricAddress::from_bytes(&key.address)?.to_string();
+        self.read(node, &key, deadline).await.map_err(|error| match error {
+            OperationError::Invalid(error) => error.into(),
+            error => PathError::NoData { fabric, why: error.to_string() },
+        })
+    }
+
     /// The current record of the node's first region.
     async fn record(&self, node: NodeId, deadline: Instant) -> Result<RegionRecord, PathError> {
         let control = &self.session.control;
@@ -177,9 +228,10 @@ impl<'a> Prober<'a> {
             reply = call().await;
         }
         match reply.and_then(|body| v1::RegionRecordReply::from_bytes(body).map_err(|status| Fault::of(&status))) {
-            Ok(reply) if reply.record.is_empty() => return Err(not_probed("it has no current read key".to_owned())),
             Ok(reply) => {
-                control.view().write().add_signed_record(&reply.record).map_err(|it| not_probed(it.to_string()))?;
+                if !control.view().write().add_record(&reply).map_err(|it| not_probed(it.to_string()))? {
+                    return Err(not_probed("it has no current read key".to_owned()));
+                }
             }
             // A refusal is a reply. An administrator gets one, and has the record from the directory.
             Err(Fault::Refused(_)) => {}

@@ -9,6 +9,7 @@ use super::{
     peer_settings::PeerSettings,
     provider::{LazyProvider, NotReady},
     rails::{RailKey, Rails, Route},
+    served::Connections,
     upkeep,
 };
 use crate::{
@@ -42,6 +43,7 @@ pub(crate) struct Endpoints {
     pub(super) counters: Arc<Counters>,
     pub(super) domains: Arc<SharedDomains>,
     pub(super) settings: PeerSettings,
+    pub(super) served: Connections,
     /// The flows by node, rail and direction.
     pub(super) flows: Mutex<HashMap<(NodeId, u32, Direction), Arc<Flow>>>,
     pub(super) open: Mutex<HashMap<EndpointId, Arc<ClientEndpoint>>>,
@@ -73,6 +75,7 @@ impl Endpoints {
             counters: Arc::clone(&session.counters),
             domains: Arc::default(),
             settings: PeerSettings::new(Arc::clone(session)),
+            served: Connections::new(session),
             flows: Mutex::default(),
             open: Mutex::default(),
             aborts: Mutex::default(),

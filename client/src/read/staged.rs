@@ -161,18 +161,20 @@ impl StagedReader {
     /// Loads libfabric if a read of `bytes` can use it. This precedes the attempts, whose timeouts count against nodes.
     pub(crate) async fn prepare(&self, bytes: u64, deadline: Instant) {
         if bytes > STREAMED_BYTES_MAX
+            && !self.session.is_served()
             && let Err(error) = self.endpoints.ready(halfway_to(deadline)).await
         {
             tracing::debug!(?error, "libfabric is not ready, so the page is streamed");
         }
     }
 
-    /// Whether to ask `node` to stage `bytes`. A stream needs neither libfabric nor a working fabric.
+    /// Whether to ask `node` to stage `bytes`. A stream needs no libfabric, working fabric or read key.
     pub(crate) fn is_preferred(&self, node: NodeId, bytes: u64, partial: &Partial) -> bool {
         let is_paused = self.local_faults.lock().get(&node).is_some_and(|at| at.elapsed() < LOCAL_FAULT_PAUSE);
         bytes > STREAMED_BYTES_MAX
             && partial.streamed.is_empty()
             && !is_paused
+            && !self.session.is_served()
             && !self.endpoints.avoided(Direction::Read).contains(&node)
             && self.endpoints.is_ready()
             && !self.endpoints.rails.lacks_card_for(node)

@@ -280,20 +280,22 @@ impl Control {
 
     /// The address of `node`, and the link to it.
     async fn node_link(&self, node: NodeId, deadline: Instant) -> Result<(String, Link), Fault> {
-        let known = self.view.read().node(node).map(str::to_owned);
-        let address = match known {
-            Some(address) => address,
-            None => {
-                let described = self.describe(deadline).await;
-                let found = self.view.read().node(node).map(str::to_owned);
-                found.ok_or_else(|| {
-                    let why = described.err().map_or_else(String::new, |error| format!(" ({error})"));
-                    Fault::Transport(format!("the address of {node} is not known{why}"))
-                })?
-            }
-        };
+        let address = self.node_address(node, deadline).await?;
         let link = self.channel(&address, Expect::data_node(node))?;
         Ok((address, link))
+    }
+
+    /// The address of `node`. Asks the meta nodes if the view lacks it.
+    pub(crate) async fn node_address(&self, node: NodeId, deadline: Instant) -> Result<String, Fault> {
+        let known = || self.view.read().node(node).map(str::to_owned);
+        if let Some(address) = known() {
+            return Ok(address);
+        }
+        let described = self.describe(deadline).await;
+        known().ok_or_else(|| {
+            let why = described.err().map_or_else(String::new, |error| format!(" ({error})"));
+            Fault::Transport(format!("the address of {node} is not known{why}"))
+        })
     }
 
     /// Makes the next call to `node` open a new connection.
@@ -314,7 +316,8 @@ impl Control {
         join_all(self.metas().into_iter().map(report)).await;
     }
 
-    async fn send_once<R>(
+    /// Counts and awaits one `attempt` of a call to `address`, and explains its failure.
+    pub(crate) async fn send_once<R>(
         &self,
         address: &str,
         method: &'static str,

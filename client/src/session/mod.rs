@@ -20,7 +20,8 @@ use crate::{
 };
 use bytes::Bytes;
 use control::Control;
-use quarry_wire::ids::WriterId;
+use quarry_trust::Identity;
+use quarry_wire::{certificate::Role, ids::WriterId};
 use std::sync::{
     Arc,
     atomic::{AtomicU64, Ordering},
@@ -82,6 +83,17 @@ impl Session {
         let Some(identity) = self.control.trust().identity().filter(|it| !it.may_use(name)) else { return Ok(()) };
         let allowed = identity.namespaces().map(str::to_owned).collect();
         Err(CallError::NamespaceForbidden { name: name.to_owned(), allowed })
+    }
+
+    /// Whether the data nodes serve this client's reads, because it gets no read keys.
+    pub(crate) fn is_served(&self) -> bool {
+        self.control.view().read().is_served()
+    }
+
+    /// Whether this client has a use for the fabric. A served reader has none, unless it also writes or administers.
+    pub(crate) fn uses_fabric(&self) -> bool {
+        let has_other_role = |identity: &Identity| identity.is(Role::Writer) || identity.is(Role::Admin);
+        !self.is_served() || self.control.trust().identity().is_none_or(|identity| has_other_role(&identity))
     }
 
     pub(crate) fn is_closing(&self) -> bool {

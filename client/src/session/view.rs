@@ -78,9 +78,28 @@ pub(crate) struct View {
     /// The labels of each data node. They only order the copies of a value, so they need no signature.
     localities: BTreeMap<NodeId, Locality>,
     /// The newest record of each region, by incarnation and then epoch.
-    records: HashMap<RegionId, Verified<RegionRecord>>,
+    records: HashMap<RegionId, Record>,
+    /// Whether a node has withheld a read key. All data nodes can then serve reads, and this client uses no key again.
+    is_served: bool,
     /// Encoded batches that the current keyring has verified. With a lock of their own, threads verify side by side.
     batches: Mutex<HashSet<Vec<u8>>>,
+}
+
+/// What the client knows of a region.
+#[derive(Debug)]
+enum Record {
+    Signed(Verified<RegionRecord>),
+    /// It needs no signature. A served read goes to an authenticated node, so a false record can only make it fail.
+    Keyless(RegionRecord),
+}
+
+impl Record {
+    fn get(&self) -> &RegionRecord {
+        match self {
+            Self::Signed(record) => record.get(),
+            Self::Keyless(record) => record,
+        }
+    }
 }
 
 impl View {
@@ -97,6 +116,7 @@ impl View {
             liveness: BTreeMap::new(),
             localities: BTreeMap::new(),
             records: HashMap::new(),
+            is_served: false,
             batches: Mutex::default(),
         }
     }
@@ -182,9 +202,14 @@ impl View {
         self.metas.candidates(configured)
     }
 
+    /// Whether the data nodes serve this client's reads, because it gets no read keys.
+    pub(crate) fn is_served(&self) -> bool {
+        self.is_served
+    }
+
     /// The record of `region`, if it belongs to `incarnation`.
     pub(crate) fn record(&self, region: RegionId, incarnation: Incarnation) -> Option<&RegionRecord> {
-        self.records.get(&region).map(Verified::get).filter(|record| record.incarnation == incarnation)
+        self.records.get(&region).map(Record::get).filter(|record| record.incarnation == incarnation)
     }
 
     /// The newest record of the first region of `node`.
@@ -193,7 +218,7 @@ impl View {
     }
 
     pub(crate) fn any_record(&self) -> Option<&RegionRecord> {
-        self.records.values().next().map(Verified::get)
+        self.records.values().next().map(Record::get)
     }
 
     /// The length of the smallest region of a live node.
@@ -202,7 +227,7 @@ impl View {
     }
 
     pub(crate) fn newest_record(&self, region: RegionId) -> Option<&RegionRecord> {
-        self.records.get(&region).map(Verified::get)
+        self.records.get(&region).map(Record::get)
     }
 
     /// Grows whenever a revocation invalidates earlier verifications.
@@ -215,11 +240,27 @@ impl View {
         self.cluster.keyring().revocation_number()
     }
 
-    /// Verifies and stores a region record received from its data node.
-    pub(crate) fn add_signed_record(&mut self, bytes: &[u8]) -> Result<(), VerifyError> {
+    /// Verifies and stores the region record in a data node's reply. Returns false if the reply has none.
+    pub(crate) fn add_record(&mut self, reply: &v1::RegionRecordReply) -> Result<bool, VerifyError> {
+        match &reply.keyless_record {
+            Some(record) => self.add_keyless_record(record)?,
+            None if reply.record.is_empty() => return Ok(false),
+            None => self.add_signed_record(&reply.record)?,
+        }
+        Ok(true)
+    }
+
+    fn add_signed_record(&mut self, bytes: &[u8]) -> Result<(), VerifyError> {
         let signed = decode::<RegionRecord>(bytes).map_err(VerifyError::Invalid)?;
         let record = self.cluster.keyring().verify(signed)?;
-        self.insert_record(record);
+        self.insert_record(Record::Signed(record));
+        Ok(())
+    }
+
+    fn add_keyless_record(&mut self, record: &v1::KeylessRecord) -> Result<(), VerifyError> {
+        let record = RegionRecord::try_from(record).map_err(|why| VerifyError::Invalid(why.to_string()))?;
+        self.is_served = true;
+        self.insert_record(Record::Keyless(record));
         Ok(())
     }
 
@@ -285,11 +326,13 @@ impl View {
             self.drop_revoked();
         }
         for bytes in &changes.records {
-            match decode::<RegionRecord>(bytes)
-                .and_then(|record| self.cluster.keyring().verify(record).map_err(|e| e.to_string()))
-            {
-                Ok(record) => self.insert_record(record),
-                Err(why) => tracing::warn!(%why, "region record failed verification"),
+            if let Err(why) = self.add_signed_record(bytes) {
+                tracing::warn!(%why, "region record failed verification");
+            }
+        }
+        for record in &changes.keyless_records {
+            if let Err(why) = self.add_keyless_record(record) {
+                tracing::warn!(%why, "malformed region record from the directory");
             }
         }
         for id in changes.deleted_namespaces {
@@ -319,10 +362,13 @@ impl View {
     /// Drops every cached statement that a revoked key may have signed.
     fn drop_revoked(&mut self) {
         self.batches.get_mut().clear();
-        self.records.retain(|_, record| self.cluster.keyring().verify(record.signed().clone()).is_ok());
+        self.records.retain(|_, record| match record {
+            Record::Signed(record) => self.cluster.keyring().verify(record.signed().clone()).is_ok(),
+            Record::Keyless(_) => true,
+        });
     }
 
-    fn insert_record(&mut self, record: Verified<RegionRecord>) {
+    fn insert_record(&mut self, record: Record) {
         let newness = |record: &RegionRecord| (record.incarnation, record.epoch);
         match self.records.get(&record.get().region) {
             Some(held) if newness(held.get()) >= newness(record.get()) => {}

@@ -534,6 +534,7 @@ impl ClusterState {
             retired: Vec::new(),
             deleted_namespaces: Vec::new(),
             metas: Vec::new(),
+            keyless_records: Vec::new(),
         }
     }
 
@@ -1058,7 +1059,11 @@ impl DataNode for NodeServer {
             faults.rotating > 0
         };
         let record = if rotating { Bytes::new() } else { self.holder().read_epoch.lock().record.clone() };
-        Ok(Response::new(v1::RegionRecordReply { incarnation: Some(incarnation().into()), record }))
+        Ok(Response::new(v1::RegionRecordReply {
+            incarnation: Some(incarnation().into()),
+            record,
+            keyless_record: None,
+        }))
     }
 
     async fn report_damage(&self, request: Request<v1::ReportDamageRequest>) -> Reply<v1::ReportDamageReply> {

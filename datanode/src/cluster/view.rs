@@ -3,13 +3,13 @@
 //! Changes are accepted from any meta node, because the root signs certificates and revocations and the generation is
 //! monotonic.
 
-use crate::cluster::names::Names;
+use crate::cluster::{names::Names, withholding::Withholding};
 use parking_lot::RwLock;
 use quarry_cluster::ClusterView;
 use quarry_proto::v1;
-use quarry_trust::Trust;
+use quarry_trust::{Caller, Trust};
 use quarry_wire::{
-    certificate::Certificate,
+    certificate::{Certificate, Revocations},
     ids::{CertificateSerial, ClusterUuid, FeedNumber, Generation, NamespaceId, NodeId},
     keyring::{Keyring, TrustError, Verified},
     signed::{SecretKey, Signed, Statement},
@@ -22,7 +22,9 @@ pub(crate) struct NodeView {
     signer: RwLock<Signer>,
     known: RwLock<ClusterView>,
     names: RwLock<Names>,
+    withholding: RwLock<Withholding>,
     namespace_changed: Notify,
+    revocations_changed: Notify,
 }
 
 /// The node's current signing key.
@@ -44,7 +46,9 @@ impl NodeView {
             signer: RwLock::new(Signer { key, certificate: certificate.clone() }),
             known: RwLock::new(ClusterView::new(keyring, trust)),
             names: RwLock::default(),
+            withholding: RwLock::default(),
             namespace_changed: Notify::new(),
+            revocations_changed: Notify::new(),
         })
     }
 
@@ -75,6 +79,22 @@ impl NodeView {
         self.known.write().see_generation(generation).is_ge()
     }
 
+    /// Whether limited clients must get no read key. Ask after reading the key: the rotation that follows a change
+    /// could otherwise come in between.
+    pub(crate) fn withholds_keys(&self) -> bool {
+        self.withholding.read().is_on()
+    }
+
+    /// Whether `caller` must get no read key. As with [`NodeView::withholds_keys`], ask after reading the key.
+    pub(crate) fn withholds_keys_from(&self, caller: &Caller) -> bool {
+        !caller.reads_everything() && self.withholds_keys()
+    }
+
+    /// Records what a meta node reports. Returns whether [`NodeView::withholds_keys`] has turned true.
+    pub(crate) fn see_withholding(&self, generation: Generation, withholds_keys: bool) -> bool {
+        self.withholding.write().see(generation, withholds_keys)
+    }
+
     /// The serial of this node's certificate, if it is revoked. Peers then reject all of the node's signatures.
     pub(crate) fn revoked(&self) -> Option<CertificateSerial> {
         let serial = self.signer.read().certificate.statement.serial;
@@ -84,12 +104,43 @@ impl NodeView {
     /// Applies changes from a meta node. Stale changes only add certificates.
     pub(crate) fn apply(&self, changes: v1::Changes) {
         let before = self.revoked();
-        self.known.write().apply(&changes);
+        let has_newer_list = {
+            let mut known = self.known.write();
+            let number = known.keyring().revocation_number();
+            known.apply(&changes);
+            known.keyring().revocation_number() > number
+        };
+        if has_newer_list {
+            self.revocations_changed.notify_one();
+        }
         self.names.write().apply(&changes);
         if !changes.namespaces.is_empty() || !changes.deleted_namespaces.is_empty() {
             self.namespace_changed.notify_one();
         }
-        if let (None, Some(serial)) = (before, self.revoked()) {
+        if before.is_none() {
+            self.log_if_revoked();
+        }
+    }
+
+    /// The newest revocation list.
+    pub(crate) fn revocations(&self) -> Option<Signed<Revocations>> {
+        self.known.read().revocations().cloned()
+    }
+
+    /// Waits until a meta node has sent a newer list since the last call. Only one task may wait.
+    pub(crate) async fn revocations_changed(&self) {
+        self.revocations_changed.notified().await;
+    }
+
+    /// Verifies and applies the list that an earlier process has saved.
+    pub(crate) fn resume_revocations(&self, list: &Signed<Revocations>) -> Result<(), TrustError> {
+        self.known.write().revoke(list)?;
+        self.log_if_revoked();
+        Ok(())
+    }
+
+    fn log_if_revoked(&self) {
+        if let Some(serial) = self.revoked() {
             tracing::error!(
                 %serial,
                 "this node's signing certificate is revoked, so its copies are unreadable: rotate its key (quarry keys node --new-key, raft-admin node rotate-key)"

@@ -198,6 +198,7 @@ impl Attestor {
                 Err(refusal) => _ = checked.refused.insert(index, refusal),
             }
         }
+        holdings.confirm_frames(&checked.attestations);
         Ok((checked, holdings.durable_slab(claim)))
     }
 

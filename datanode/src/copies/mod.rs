@@ -8,3 +8,4 @@ pub(crate) mod moves;
 pub(crate) mod own_slab;
 pub(crate) mod reads;
 pub(crate) mod replenish;
+pub(crate) mod served;

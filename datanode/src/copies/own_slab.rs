@@ -101,6 +101,7 @@ impl OwnSlab<'_> {
                 None => refused.push(index),
             }
         }
+        self.store.lock().confirm_frames(&attestations);
         Ok(v1::MoveCopiesReply { attested: self.attestor.sign(&attestations), refused })
     }
 }

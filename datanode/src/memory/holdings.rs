@@ -4,33 +4,37 @@
 //! registered on a lane under a write key. A *ledger* records which slots of a durable slab are in the journal.
 //!
 //! One lock (in `store.rs`) makes each decision atomic with its fence, so a fenced claim is never observed with its
-//! lane still open. Memory is registered outside that lock.
+//! lane still open. Memory is zeroed and registered outside that lock.
 
 use crate::{
     journal::{Journal, JournalError, Reservation},
     memory::{
         claims::{ArmPlan, ArmRefusal, Claims, Closing, ConfirmRefusal, Confirmable, NodeTime, RailId},
+        confirmed::{ConfirmedFrames, FrameBytes},
         lanes::{Lanes, Opening, WriteRegion},
         rails::Rails,
         readers::Reader,
         released::Released,
         slot_ledger::SlotLedger,
+        zeroing::{Contents, Zeroing},
     },
 };
 use quarry_fabric::{FabricError, Memory};
 use quarry_proto::v1;
 use quarry_wire::{
+    attestation::{Attestation, Placement},
     frame::header_bytes,
     grant::{Class, Grant, Purpose},
     ids::{
-        FeedNumber, Generation, GrantId, Incarnation, NodeId, RegionEpoch, RegionId, RegionIndex, SlotIndex, WriterId,
+        FeedNumber, Generation, GrantId, Incarnation, NamespaceId, NodeId, RegionEpoch, RegionId, RegionIndex,
+        SlotIndex, WriterId,
     },
     page::{PageName, slot_cost},
     region::{FabricName, RegionRecord},
     signed::Signed,
     units::Offset,
 };
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
 /// The state behind the store's lock.
 pub(crate) struct Holdings {
@@ -42,6 +46,8 @@ pub(crate) struct Holdings {
     reservations: BTreeMap<GrantId, Reservation>,
     /// The ledgers of the retained durable claims, each created by the first Confirm.
     ledgers: BTreeMap<GrantId, SlotLedger>,
+    /// The retained claims of limited writers that have got no key. Their slabs may hold other namespaces' bytes.
+    zeroings: BTreeMap<GrantId, Arc<Zeroing>>,
 }
 
 /// A slab of a durable write grant, which can be journaled without the holdings lock.
@@ -84,6 +90,7 @@ struct ActiveIncarnation {
     record: Option<Signed<RegionRecord>>,
     /// The feed number at which the directory stored the record. Older reports concern earlier incarnations.
     recorded: Option<FeedNumber>,
+    frames: ConfirmedFrames,
 }
 
 impl ActiveIncarnation {
@@ -142,6 +149,7 @@ impl Holdings {
             claims,
             reservations: BTreeMap::new(),
             ledgers: BTreeMap::new(),
+            zeroings: BTreeMap::new(),
         }
     }
 
@@ -206,8 +214,9 @@ impl Holdings {
         let record = record(region, incarnation, epoch, &reader)?;
         self.claims.begin(index, incarnation, region.memory.len() as u64);
         let readers = BTreeMap::from([(record_rail, Arc::new(reader))]);
+        let frames = ConfirmedFrames::default();
         region.active =
-            Some(ActiveIncarnation { incarnation, epoch, record_rail, readers, record: None, recorded: None });
+            Some(ActiveIncarnation { incarnation, epoch, record_rail, readers, record: None, recorded: None, frames });
         Ok(record)
     }
 
@@ -307,11 +316,13 @@ impl Holdings {
         grant: &Arc<Grant>,
         writer: WriterId,
         rail: RailId,
+        contents: Contents,
     ) -> Result<Opening, ArmError> {
         let lane = match self.claims.arm_on(at, grant, writer, rail)? {
             ArmPlan::Again { lane } => lane,
             ArmPlan::New { closing, lane, opens } => {
                 self.apply(&closing);
+                self.forget_frames_under(grant);
                 if opens {
                     self.lanes.add(lane, rail);
                 }
@@ -319,11 +330,17 @@ impl Holdings {
                 let memory = &self.regions[&holder.region.index].memory;
                 let span = grant.span(holder);
                 let offset = |offset| memory_offset(memory, offset).expect("an armed slab lies inside its region");
-                self.lanes.add_write_region(lane, grant.id, memory, offset(span.start)..offset(span.end));
+                let span = offset(span.start)..offset(span.end);
+                if contents == Contents::Zeroed {
+                    self.zeroings.insert(grant.id, Arc::new(Zeroing::new(Arc::clone(memory), span.clone())));
+                }
+                self.lanes.add_write_region(lane, grant.id, memory, span);
                 lane
             }
         };
-        Ok(self.lanes.opening(lane, grant.id).ok_or(ArmRefusal::LaneClosed { grant: grant.id })?)
+        let mut opening = self.lanes.opening(lane, grant.id).ok_or(ArmRefusal::LaneClosed { grant: grant.id })?;
+        opening.zeroing = self.zeroings.get(&grant.id).cloned();
+        Ok(opening)
     }
 
     /// Returns the write region with its key for the writer, unless the claim was closed while it was being `opened`.
@@ -336,7 +353,9 @@ impl Holdings {
         if self.lanes.opening(opening.lane, opening.grant).is_none() {
             return Err(ArmRefusal::LaneClosed { grant: opening.grant }.into());
         }
-        if opened.is_err() {
+        if opened.is_ok() {
+            self.zeroings.remove(&opening.grant);
+        } else {
             // No key was issued, but the grant still counts as armed and closed, so it cannot be armed here again.
             let closing = self.claims.force_lane_closed(at, opening.lane);
             self.apply(&closing);
@@ -351,16 +370,17 @@ impl Holdings {
         grant: &Arc<Grant>,
         writer: WriterId,
         rail: RailId,
+        contents: Contents,
         journal: &Journal,
     ) -> Result<Opening, ArmError> {
         if !is_journaled(grant) || self.claims.is_known(grant.id) {
-            return self.arm(at, grant, writer, rail);
+            return self.arm(at, grant, writer, rail, contents);
         }
         let node = self.claims.node();
         let needed_bytes = u64::from(grant.slots.0) * slot_cost(grant.slot_size);
         let reservation = journal.reserve(needed_bytes, 0);
         let reservation = reservation.map_err(|source| ArmError::Journal { node, needed_bytes, source })?;
-        let opening = self.arm(at, grant, writer, rail)?;
+        let opening = self.arm(at, grant, writer, rail, contents)?;
         self.reservations.insert(grant.id, reservation);
         Ok(opening)
     }
@@ -369,7 +389,41 @@ impl Holdings {
     pub(crate) fn arm_own(&mut self, at: NodeTime, grant: &Arc<Grant>) -> Result<(), ArmRefusal> {
         let closing = self.claims.arm_own(at, grant)?;
         self.apply(&closing);
+        self.forget_frames_under(grant);
         Ok(())
+    }
+
+    /// Stops serving the frames that the newly armed `grant` may overwrite.
+    fn forget_frames_under(&mut self, grant: &Grant) {
+        let holder = grant.holder(self.claims.node()).expect("an armed grant names this node");
+        let frames = self.frames_of(holder.region.index).expect("an armed grant's region has an incarnation");
+        frames.arm(grant, &grant.span(holder));
+    }
+
+    /// Lets the readers of their namespace have the `attested` frames.
+    pub(crate) fn confirm_frames(&mut self, attested: &[Attestation]) {
+        for it in attested {
+            let bytes = it.payload_bytes + header_bytes(it.key.as_bytes().len()) as u64;
+            if let (Placement::Resident(offset), Some(frames)) = (it.placement, self.frames_of(it.region.index)) {
+                frames.confirm(it.grant, offset.0, u32::try_from(bytes).expect("an attested frame fits its slot"));
+            }
+        }
+    }
+
+    fn frames_of(&mut self, index: RegionIndex) -> Option<&mut ConfirmedFrames> {
+        Some(&mut self.regions.get_mut(&index)?.active.as_mut()?.frames)
+    }
+
+    /// A region's memory, and the parts of `range` that are frames of `namespace`. `None` if `incarnation` has ended.
+    pub(crate) fn frames_within(
+        &self,
+        (index, incarnation): (RegionIndex, Incarnation),
+        namespace: NamespaceId,
+        range: &Range<u64>,
+    ) -> Option<(Arc<Memory>, Vec<FrameBytes>)> {
+        let region = self.regions.get(&index)?;
+        let active = region.active.as_ref().filter(|active| active.incarnation == incarnation)?;
+        Some((Arc::clone(&region.memory), active.frames.within(namespace, range)))
     }
 
     /// Writes `bytes` at offset `from` within a slot of a grant armed by `arm_own`. Returns false if the claim is
@@ -412,13 +466,16 @@ impl Holdings {
         let closing: Closing = self.claims.expire(at);
         self.apply(&closing);
         self.ledgers.retain(|grant, _| self.claims.is_known(*grant));
+        self.zeroings.retain(|grant, _| self.claims.is_known(*grant));
     }
 
-    /// Closes lanes and write regions, and releases the journal space of their claims.
+    /// Closes lanes and write regions, releases the journal space of their claims, and stops zeroing their slabs.
     fn apply(&mut self, closing: &Closing) {
         self.lanes.apply(closing);
         if !closing.is_empty() {
             self.reservations.retain(|grant, _| self.claims.is_open(*grant));
+            let closed = self.zeroings.iter().filter(|(grant, _)| !self.claims.is_open(**grant));
+            closed.for_each(|(_, zeroing)| zeroing.stop());
         }
     }
 
@@ -429,7 +486,12 @@ impl Holdings {
         }
     }
 
+    /// A limited writer's grant counts as armed only once its slab is zeroed. Until then, a header that the writer left
+    /// there earlier could make a frame of another namespace's bytes.
     pub(crate) fn confirmable(&self, grant: GrantId, writer: WriterId) -> Result<Confirmable, ConfirmRefusal> {
+        if self.zeroings.contains_key(&grant) {
+            return Err(ConfirmRefusal::UnknownGrant { grant });
+        }
         self.claims.confirmable(grant, writer)
     }
 

@@ -67,7 +67,8 @@ pub(crate) struct Rail {
     probe_target: Mutex<Option<ProbeTarget>>,
 }
 
-/// Memory that any client may write, and the endpoint through which it does so.
+/// Memory that any client may write and read, and the endpoint through which it does so. It is a mapping of its own, and
+/// clients send only zeros.
 struct ProbeTarget {
     writable: Registration,
     endpoint: Arc<Endpoint>,
@@ -117,11 +118,11 @@ impl Rail {
         })
     }
 
-    /// Lets clients write `memory` through this rail, unless they can already. Blocks.
+    /// Lets clients write and read `memory` through this rail, unless they can already. Blocks.
     pub(crate) fn open_probe_target(&self, memory: &Arc<Memory>) -> Result<(), FabricError> {
         if self.probe_target.lock().is_none() {
             let endpoint = self.ports.open(FIRST_STRIPE)?;
-            let writable = lanes::register(&endpoint, memory, 0..memory.len(), Access::RemoteWrite)?;
+            let writable = lanes::register(&endpoint, memory, 0..memory.len(), Access::RemoteReadWrite)?;
             *self.probe_target.lock() = Some(ProbeTarget { writable, endpoint });
         }
         Ok(())

@@ -18,7 +18,10 @@ use crate::{
     entropy,
     journal::JournalConfig,
     membership::{peers::Peers, re_sign::KeyRotator, regions::Registrar, sync::ClusterSync},
-    memory::{claims::Claims, lock_budget::LockBudget, mappings, rail_upkeep, rails::Rails, store::Store},
+    memory::{
+        claims::Claims, lock_budget::LockBudget, mappings, probe_target::SoleProbeTarget, rail_upkeep, rails::Rails,
+        store::Store,
+    },
     metrics::Meters,
     node::heartbeat::Heartbeats,
     origins::{OriginConfig, OriginService, PageCache, PageSources, Throttle},
@@ -50,8 +53,11 @@ impl DataNode {
         let listener = listener.map_err(|source| DataNodeError::Listen { address: config.listen, source })?;
         let listening = listener.local_addr();
         let address = listening.map_err(|source| DataNodeError::Listen { address: config.listen, source })?;
-        let prepared = tokio::task::spawn_blocking(move || Prepared::of(config, &journal, origins, master_keys)).await;
-        match prepared {
+        let prepare = {
+            let view = Arc::clone(&view);
+            move || Prepared::of(config, &journal, origins, master_keys, &view)
+        };
+        match tokio::task::spawn_blocking(prepare).await {
             Ok(prepared) => Ok(Self::spawn(prepared?, view, listener, address)),
             Err(panic) => std::panic::resume_unwind(panic.into_panic()),
         }
@@ -143,6 +149,7 @@ impl DataNode {
         let service = Service {
             store: Arc::clone(&store),
             cluster: Arc::clone(&cluster),
+            probe_target: SoleProbeTarget::new(Arc::clone(&store)),
             attestor: Arc::clone(&attestor),
             coordinator: Arc::new(coordinator),
             journal: journal.clone(),
@@ -165,7 +172,7 @@ impl DataNode {
                 Channels::new(trust.clone()),
             ),
             damage_checker: DamageChecker::new(Arc::clone(&store), Arc::clone(&metas), Arc::clone(&meters)),
-            key_rotator: KeyRotator::new(id, config.key_source, view, metas, Arc::clone(&store)),
+            key_rotator: KeyRotator::new(id, config.key_source, Arc::clone(&view), metas, Arc::clone(&store)),
             probe: probe.clone(),
         };
         let heartbeats = Arc::new(
@@ -187,7 +194,7 @@ impl DataNode {
             tasks.spawn(stop.clone().run_until_cancelled_owned(Arc::clone(&registrar).run(index)));
         }
         tasks.spawn(stop.clone().run_until_cancelled_owned(Arc::clone(&heartbeats).run()));
-        tasks.spawn(stop.clone().run_until_cancelled_owned(revoked::keep_saved(config.data_dir, trust.clone())));
+        tasks.spawn(stop.clone().run_until_cancelled_owned(revoked::keep_saved(config.data_dir, trust.clone(), view)));
         tasks.spawn(stop.clone().run_until_cancelled_owned(Arc::clone(&store).run_expiry()));
         tasks.spawn(stop.clone().run_until_cancelled_owned(Arc::clone(&reporter).run()));
         tasks.spawn(stop.clone().run_until_cancelled_owned(upkeep::watch_faults(journal.clone(), reporter)));
@@ -229,9 +236,10 @@ impl Prepared {
         journal: &JournalConfig,
         origins: OriginConfig,
         master_keys: Option<Arc<dyn MasterKeySource>>,
+        view: &NodeView,
     ) -> Result<Self, DataNodeError> {
         let folder = OpenFolder::open(&config, journal, master_keys)?;
-        revoked::load(&config.data_dir, &config.trust);
+        revoked::load(&config.data_dir, &config.trust, view);
         let page_cache = Arc::new(PageCache::open(
             &config.data_dir,
             origins.cache_bytes,

@@ -13,7 +13,11 @@ use super::{
     requests,
     upload::{part::PageSources, staging::Stager, throttle::Throttle},
 };
-use crate::{calls::deadlines::call_deadline, membership::sync::ClusterSync, staging::Staging};
+use crate::{
+    calls::deadlines::call_deadline,
+    membership::sync::ClusterSync,
+    staging::{KeyCheck, Staging},
+};
 use futures::{StreamExt as _, stream};
 use quarry_origin::Settings;
 use quarry_proto::{
@@ -28,6 +32,7 @@ type Reply<T> = Result<Response<T>, Status>;
 
 /// The `Origins` service.
 pub(crate) struct OriginService {
+    cluster: Arc<ClusterSync>,
     namespaces: Arc<Namespaces>,
     inspector: Inspector,
     create_once: CreateOnceChecks,
@@ -51,6 +56,7 @@ impl OriginService {
         let uploads = TransferMemory::of(config.uploads);
         let settings = Arc::new(Settings::new(config.folder.clone()));
         Self {
+            cluster: Arc::clone(&cluster),
             inspector: Inspector::new(Arc::clone(&settings)),
             create_once: CreateOnceChecks::default(),
             namespaces: Arc::new(Namespaces::new(cluster, config, settings)),
@@ -81,7 +87,11 @@ impl Origins for OriginService {
 
     async fn read_origin(&self, request: Request<v1::ReadOriginRequest>) -> Reply<PageStream> {
         let deadline = call_deadline(request.metadata());
-        let result = self.read_through.read(&self.namespaces, request.into_inner(), deadline).await;
+        let check = KeyCheck::new(&self.cluster, &request);
+        let mut request = request.into_inner();
+        check.restrict(&mut request.options);
+        let result = self.read_through.read(&self.namespaces, request, deadline).await;
+        let result = result.map(|parts| check.guard(parts, |part| part.staged.is_some()));
         respond(result, |failure| stream::iter([Ok(v1::OriginPagePart { failure, ..Default::default() })]).boxed())
     }
 

@@ -105,6 +105,7 @@ impl DataProbe {
             journal: Some(upkeep::status(journal)),
             credentials,
             records: holdings.records().into_iter().map(Into::into).collect(),
+            keyless_records: Vec::new(),
             admin_address: identity.admin_address.clone().unwrap_or_default(),
             disk: self.disk(),
             rails: store.rails().iter().map(|(_, rail)| rail.status()).collect(),

@@ -16,15 +16,19 @@ use crate::{
         moves::Mover,
         reads::{PageReader, PageStream, Requester},
         replenish::Replenisher,
+        served,
     },
     durable::repairs::Repairer,
     entropy,
     journal::Journal,
     membership::{re_sign::KeyRotator, sync::ClusterSync},
-    memory::{arm_refusals::arm_refusal, claims::RailId, holdings::Writes, store::Store},
+    memory::{
+        arm_refusals::arm_refusal, claims::RailId, holdings::Writes, probe_target::SoleProbeTarget, store::Store,
+        zeroing::Contents,
+    },
     origins::OriginService,
     service::probe::DataProbe,
-    staging::Staging,
+    staging::{KeyCheck, Staging},
     tier::calls::TierCalls,
 };
 use quarry_proto::{
@@ -32,6 +36,7 @@ use quarry_proto::{
     counters::Counters,
     multiplex::Services,
     protocol::Check,
+    records,
     refusal::Refusal,
     services::{self, DataNode, Fabric, Replenish, Stripes, Tier},
     telemetry::Telemetry,
@@ -73,6 +78,7 @@ pub(crate) struct Service {
     pub(crate) damage_checker: DamageChecker,
     pub(crate) key_rotator: KeyRotator,
     pub(crate) probe: DataProbe,
+    pub(crate) probe_target: Arc<SoleProbeTarget>,
 }
 
 /// Serves until `drain` is cancelled, then finishes the calls in flight.
@@ -156,6 +162,13 @@ async fn report_health(store: Arc<Store>, health: HealthReporter, drain: Cancell
     }
 }
 
+impl Service {
+    /// Whether the caller must get no read key. Ask after the keys were read.
+    fn withholds_keys<T>(&self, request: &Request<T>) -> bool {
+        self.cluster.view().withholds_keys_from(&Caller::of(request.extensions()))
+    }
+}
+
 impl DataNode for Service {
     async fn arm(&self, request: Request<v1::ArmRequest>) -> Result<Response<v1::ArmReply>, Status> {
         let deadline = call_deadline(request.metadata());
@@ -171,7 +184,11 @@ impl DataNode for Service {
             return Err(Refusal::malformed("grant.purpose", "a client's write", "one of the nodes' own").into());
         }
         let grant = Arc::new(grant);
-        let armed = self.store.arm(&grant, writer, &request.rails, &self.journal).await;
+        let contents = match caller {
+            Caller::Known(identity) if identity.is_limited() => Contents::Zeroed,
+            _ => Contents::Kept,
+        };
+        let armed = self.store.arm(&grant, writer, &request.rails, contents, &self.journal).await;
         let write_region = armed.map_err(|error| arm_refusal(&error))?;
         Ok(Response::new(v1::ArmReply {
             lane_address: write_region.address.into(),
@@ -235,13 +252,24 @@ impl DataNode for Service {
         &self,
         request: Request<v1::RegionRecordRequest>,
     ) -> Result<Response<v1::RegionRecordReply>, Status> {
-        let index = RegionIndex(request.into_inner().region);
         let holdings = self.store.lock();
-        let (incarnation, record) = holdings.current_record(index).unzip();
-        Ok(Response::new(v1::RegionRecordReply {
-            incarnation: incarnation.map(Into::into),
-            record: record.flatten().map(|record| record.encode().into()).unwrap_or_default(),
-        }))
+        let (incarnation, record) = holdings.current_record(RegionIndex(request.get_ref().region)).unzip();
+        let record = record.flatten().cloned();
+        drop(holdings);
+        let mut reply = v1::RegionRecordReply { incarnation: incarnation.map(Into::into), ..Default::default() };
+        match record {
+            Some(record) if self.withholds_keys(&request) => reply.keyless_record = Some((&record.statement).into()),
+            Some(record) => reply.record = record.encode().into(),
+            None => {}
+        }
+        Ok(Response::new(reply))
+    }
+
+    async fn read_frames(
+        &self,
+        request: Request<v1::ReadFramesRequest>,
+    ) -> Result<Response<v1::ReadFramesReply>, Status> {
+        Ok(Response::new(served::read_frames(&self.store, request.into_inner())?))
     }
 
     async fn report_damage(
@@ -267,8 +295,15 @@ impl DataNode for Service {
         Ok(Response::new(self.key_rotator.rotate_key(request.into_inner().why, deadline).await?))
     }
 
-    async fn node_status(&self, _: Request<v1::NodeStatusRequest>) -> Result<Response<v1::NodeStatusReply>, Status> {
-        Ok(Response::new(self.probe.status()))
+    async fn node_status(
+        &self,
+        request: Request<v1::NodeStatusRequest>,
+    ) -> Result<Response<v1::NodeStatusReply>, Status> {
+        let mut status = self.probe.status();
+        if self.withholds_keys(&request) {
+            status.keyless_records = records::withhold_keys(&mut status.records);
+        }
+        Ok(Response::new(status))
     }
 }
 
@@ -277,6 +312,9 @@ impl Stripes for Service {
         &self,
         request: Request<v1::OpenStripesRequest>,
     ) -> Result<Response<v1::OpenStripesReply>, Status> {
+        if self.withholds_keys(&request) {
+            return Ok(Response::new(v1::OpenStripesReply::default()));
+        }
         let v1::OpenStripesRequest { region, stripes, rail } = request.into_inner();
         let addresses = self.store.open_stripes(RegionIndex(region), RailId(rail), stripes as usize).await;
         let addresses = addresses.iter().map(|address| address.as_bytes().to_vec().into()).collect();
@@ -293,7 +331,12 @@ impl Fabric for Service {
         let rails = self.store.rails();
         rails.record_report(&request.get_ref().failed_rails);
         let settings = rails.cards().take(1).flat_map(|card| card.shared_settings()).map(setting).collect();
-        Ok(Response::new(v1::DescribeFabricReply { settings, rails: self.store.describe_rails() }))
+        let probe_target = if request.get_ref().opens_probe_target { self.probe_target.open().await } else { None };
+        let mut rails = self.store.describe_rails();
+        if self.withholds_keys(&request) {
+            rails.iter_mut().for_each(|rail| rail.readers.clear());
+        }
+        Ok(Response::new(v1::DescribeFabricReply { settings, rails, probe_target }))
     }
 }
 
@@ -351,7 +394,11 @@ impl Replenish for Service {
 impl services::Journal for Service {
     async fn read_page(&self, request: Request<v1::ReadPageRequest>) -> Result<Response<PageStream>, Status> {
         let deadline = call_deadline(request.metadata());
-        Ok(Response::new(self.page_reader.stream(request.into_inner(), Requester::Client, deadline).await?))
+        let check = KeyCheck::new(&self.cluster, &request);
+        let mut request = request.into_inner();
+        check.restrict(&mut request.options);
+        let parts = self.page_reader.stream(request, Requester::Client, deadline).await?;
+        Ok(Response::new(check.guard(parts, |part| part.staged.is_some())))
     }
 
     async fn release_tickets(

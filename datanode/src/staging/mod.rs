@@ -5,13 +5,15 @@
 //!
 //! `table` decides about buffers and tickets, and `area` moves the bytes.
 //!
-//! `reads` chooses how a read is answered, and `turns` when.
+//! `reads` chooses how a read is answered, and `turns` when. `keyless` keeps limited clients to streams.
 
 mod area;
+mod keyless;
 pub(crate) mod metrics;
 mod reads;
 mod table;
 mod turns;
 
 pub(crate) use area::PageKey;
+pub(crate) use keyless::KeyCheck;
 pub(crate) use reads::{Delivery, ReadPlan, Staging};

@@ -337,7 +337,7 @@ impl State {
         let base = if self.freed_keys.is_some() { registered.start.addr() } else { 0 };
         let start = usize::try_from(transfer.remote_address).ok()?.checked_sub(base)?;
         let end = start.checked_add(transfer.length)?;
-        if registered.access == wanted && end <= registered.length {
+        if [wanted, Access::RemoteReadWrite].contains(&registered.access) && end <= registered.length {
             Some(registered.start.wrapping_add(start))
         } else {
             None

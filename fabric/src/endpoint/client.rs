@@ -57,6 +57,23 @@ impl LocalBuffer {
 }
 
 impl Pieces<LocalBuffer> {
+    /// Does the work of a read whose `bytes` have arrived in another way.
+    ///
+    /// # Errors
+    /// [`FabricError::OutOfRange`] unless they are exactly as long as the pieces.
+    pub fn fill(self, mut bytes: &[u8]) -> Result<(), FabricError> {
+        let length = self.iter().map(|piece| piece.range.len()).sum();
+        if bytes.len() != length {
+            return Err(FabricError::OutOfRange { start: 0, end: bytes.len(), length });
+        }
+        for piece in self.iter() {
+            let own;
+            (own, bytes) = bytes.split_at(piece.range.len());
+            piece.memory.copy_in(piece.range.start, own)?;
+        }
+        Ok(())
+    }
+
     /// The pieces that hold `range` of these bytes, or `None` if they hold none of it.
     #[must_use]
     pub fn slice(&self, range: Range<usize>) -> Option<Self> {

@@ -187,7 +187,7 @@ impl Memory {
     pub fn copy_in(&self, offset: usize, bytes: &[u8]) -> Result<(), FabricError> {
         let to = self.at(offset, bytes.len())?;
         // SAFETY: `at` checked the range, which lives as long as `self`. `bytes` cannot overlap it: only a pool lends
-        // out its mapping, and a pool never calls this method.
+        // out its mapping, and never a span that a `LocalBuffer` holds.
         unsafe { copy_opaque(bytes.as_ptr(), to, bytes.len()) };
         Ok(())
     }

@@ -19,6 +19,8 @@ pub enum Access {
     RemoteRead,
     /// Peers may write.
     RemoteWrite,
+    /// Peers may read and write.
+    RemoteReadWrite,
     /// Local operations may use the memory as a buffer. Peers have no access.
     Local,
 }
@@ -28,6 +30,7 @@ impl Access {
         match self {
             Self::RemoteRead => flags::REMOTE_READ,
             Self::RemoteWrite => flags::REMOTE_WRITE,
+            Self::RemoteReadWrite => flags::REMOTE_READ | flags::REMOTE_WRITE,
             Self::Local => flags::READ | flags::WRITE,
         }
     }

@@ -111,7 +111,8 @@ impl MetaNode {
         let mut tasks = JoinSet::new();
         let directory = start_group(&host, GroupId(0), Directory::new(), &mut tasks).await?;
         check_generation(&config.data_dir, &host, &directory)?;
-        tasks.spawn(credentials::follow_revocations(Arc::clone(&directory), config.trust.clone()));
+        let gate = Arc::new(Gate::new(config.call_deadline));
+        tasks.spawn(credentials::follow_revocations(Arc::clone(&directory), config.trust.clone(), Arc::clone(&gate)));
         let recorded = directory.read(|state| state.cluster().map(|_| state.shards()));
         if let Some(shards) = recorded.filter(|shards| *shards != config.shards) {
             let configured = config.shards;
@@ -182,7 +183,6 @@ impl MetaNode {
             health: Arc::clone(&health),
             counters: counters.clone(),
         });
-        let gate = Arc::new(Gate::new(config.call_deadline));
         tasks.spawn(exclusion::detect(
             Arc::clone(&config),
             Arc::clone(&groups.directory),
@@ -231,8 +231,14 @@ impl MetaNode {
             Arc::clone(&liveness),
             allocator,
         );
-        let registry =
-            RegistryService::new(Arc::clone(&gate), Arc::clone(&config), host.clone(), Arc::clone(&groups), liveness);
+        let registry = RegistryService::new(
+            Arc::clone(&gate),
+            Arc::clone(&config),
+            host.clone(),
+            Arc::clone(&groups),
+            liveness,
+            Arc::clone(&upgrader),
+        );
         let admin = AdminService::new(
             Arc::clone(&gate),
             Arc::clone(&config),
@@ -246,7 +252,7 @@ impl MetaNode {
         let stop = CancellationToken::new();
         let policy = config.trust.listener_policy(config.limits);
         let telemetry = Telemetry::new(config.wall.now_ms() << 20);
-        let scope = quarry_trust::Scope::new(Arc::clone(&groups) as _);
+        let scope = crate::service::scope(&groups);
         let control = Arc::new(control);
         let durability = Arc::new(durability);
         let objects = Arc::new(objects);

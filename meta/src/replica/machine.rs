@@ -44,6 +44,10 @@ pub(crate) trait Replicated: Clone + Send + Sync + 'static {
     fn plan(&self, at: LogTime, plan_requests: &[Self::PlanRequest]) -> Vec<Result<Self::Command, Self::Error>>;
     /// The wire form of an error.
     fn refusal(error: Self::Error) -> Refusal;
+    /// A copy of the state, as a backup gets it.
+    fn for_backup(self) -> Self {
+        self
+    }
     /// Writes the canonical encoding.
     fn encode_to(&self, out: &mut dyn io::Write) -> io::Result<()>;
     /// Reads what [`Replicated::encode_to`] wrote, to the end of `input`.
@@ -60,6 +64,9 @@ impl Replicated for Directory {
 
     const ENTER_BASELINE: DirectoryCommand = DirectoryCommand::ENTER_BASELINE;
 
+    fn for_backup(self) -> Self {
+        self.without_read_keys()
+    }
     fn apply(&mut self, at: LogTime, command: DirectoryCommand) -> DirectoryOutcome {
         Self::apply(self, at, command)
     }

@@ -44,6 +44,7 @@ fn changes(directory: &Directory, changes: &directory::Changes) -> v1::Changes {
         at: Some(changes.at.into()),
         certificates: changes.certificates.iter().map(|it| it.encode().into()).collect(),
         records: changes.records.iter().map(|it| it.encode().into()).collect(),
+        keyless_records: Vec::new(),
         namespaces: changes.namespaces.iter().map(namespace).collect(),
         deleted_namespaces: changes.deleted_namespaces.iter().map(|id| id.0).collect(),
         revocations: changes.revocations.as_ref().map(|it| it.encode().into()).unwrap_or_default(),

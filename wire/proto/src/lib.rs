@@ -14,6 +14,7 @@ pub mod fakes;
 pub mod multiplex;
 pub mod objects;
 pub mod protocol;
+pub mod records;
 pub mod refusal;
 pub mod rpc;
 pub mod services;

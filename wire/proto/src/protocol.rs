@@ -33,13 +33,20 @@ pub struct Check;
 impl Interceptor for Check {
     fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
         // An absent or malformed header counts as version 0, which no build supports.
-        let (min, max) = request.metadata().get(HEADER).and_then(parse_versions).unwrap_or_default();
+        let header = request.metadata().get(HEADER).and_then(|value| value.to_str().ok());
+        let (min, max) = header.and_then(parse_versions).unwrap_or_default();
         if min <= PROTOCOL_MAX && max >= PROTOCOL_MIN {
             return Ok(request);
         }
         let refusal = v1::UnsupportedProtocol { found: max, min: PROTOCOL_MIN, max: PROTOCOL_MAX };
         Err(Refusal::UnsupportedProtocol(refusal).into_status())
     }
+}
+
+/// The newest version that the caller of a request with these `headers` supports, or 0 if it names none.
+#[must_use]
+pub fn newest_of(headers: &http::HeaderMap) -> u32 {
+    headers.get(HEADER).and_then(|value| parse_versions(value.to_str().ok()?)).map_or(0, |(_, max)| max)
 }
 
 fn format_versions(min: u32, max: u32) -> AsciiMetadataValue {
@@ -50,8 +57,7 @@ fn format_versions(min: u32, max: u32) -> AsciiMetadataValue {
 }
 
 /// Parses a header into its lowest and highest version.
-fn parse_versions(value: &AsciiMetadataValue) -> Option<(u32, u32)> {
-    let text = value.to_str().ok()?;
+fn parse_versions(text: &str) -> Option<(u32, u32)> {
     let (min, max) = text.split_once('-').unwrap_or((text, text));
     let min = min.parse().ok()?;
     let max = max.parse().ok()?;

@@ -41,6 +41,15 @@ impl Caller {
         }
     }
 
+    /// Whether the caller [may have read keys](Identity::reads_everything). Always true without TLS.
+    #[must_use]
+    pub fn reads_everything(&self) -> bool {
+        match self {
+            Self::Known(identity) => identity.reads_everything(),
+            Self::Unchecked => true,
+        }
+    }
+
     /// Checks that the caller has a role that may call `path`. Always passes without TLS.
     pub(crate) fn may_call(&self, path: &str) -> Result<(), Status> {
         let Self::Known(peer) = self else { return Ok(()) };

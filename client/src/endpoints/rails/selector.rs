@@ -80,6 +80,12 @@ impl RailKey {
         let address = record.address.as_bytes().to_vec().into();
         Self { rail: 0, provider: record.provider.clone(), address, base: record.base, key: record.read_key }
     }
+
+    /// Takes the place of a region's key in the probes of a client that gets none.
+    pub(crate) fn of_probe_target(rail: u32, provider: &str, target: &v1::ProbeTarget) -> Self {
+        let v1::ProbeTarget { address, write_key: key, base, .. } = target.clone();
+        Self { rail, provider: provider.to_owned(), address, base, key }
+    }
 }
 
 impl NodeRails {
@@ -176,6 +182,22 @@ impl Rails {
                 rails.truncate(1);
             }
             rails.into_iter().filter_map(|rail| NodeRails::key(table, rail, record)).collect()
+        })
+    }
+
+    /// The probe target of the node of `record`, on the best of its rails. `None` if the node names none in time.
+    pub(crate) async fn probe_target(&self, record: &RegionRecord, deadline: Instant) -> Option<RailKey> {
+        let node = record.region.node;
+        let request = v1::DescribeFabricRequest { failed_rails: Vec::new(), opens_probe_target: true };
+        let reply = self.session.control.try_node(node, rpc::describe_fabric(&request), deadline).await.ok()?;
+        if let Some(target) = &reply.probe_target {
+            return Some(RailKey::of_probe_target(0, &record.provider, target));
+        }
+        self.describe(node, deadline).await;
+        self.with(node, |table| {
+            let rail = *table.in_order(0).first()?;
+            let described = table.rails.get(rail as usize)?;
+            Some(RailKey::of_probe_target(rail, &described.provider, described.probe_target.as_ref()?))
         })
     }
 
@@ -279,7 +301,7 @@ impl Rails {
                 let table = node_rails.table();
                 table.failed.iter().copied().filter(|rail| table.is_wanted(*rail)).collect()
             };
-            let request = v1::DescribeFabricRequest { failed_rails };
+            let request = v1::DescribeFabricRequest { failed_rails, opens_probe_target: false };
             let mut rails =
                 self.session.control.try_node(node, rpc::describe_fabric(&request), until).await.ok()?.rails;
             rails.truncate(RAILS_MAX);

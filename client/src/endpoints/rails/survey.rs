@@ -35,6 +35,9 @@ pub struct RailProbe {
 
 /// Probes the rails of all live data nodes. `limit` is the timeout of each call or small transfer, not of the whole.
 pub(crate) async fn probe_all(session: &Session, endpoints: &Endpoints, limit: Duration) -> Vec<RailProbe> {
+    if !session.uses_fabric() {
+        return Vec::new();
+    }
     let nodes = session.control.view().read().live_nodes();
     let probes = stream::iter(nodes).map(|node| probe_node(RailProber { session, endpoints, node, limit }));
     probes.buffered(PathProbe::CONCURRENT_MAX).concat().await

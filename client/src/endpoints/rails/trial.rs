@@ -95,8 +95,14 @@ impl RailProber<'_> {
         self.endpoints.rails.describe(self.node, Instant::now() + self.limit).await
     }
 
-    /// `None` unless the node has listed a current read key for its first region on `rail`.
+    /// `None` unless the node has listed a current read key for its first region on `rail`. A client that gets no such
+    /// keys reads the memory that it writes.
     fn targets(&self, rail: u32) -> Option<Targets> {
+        if self.session.is_served() {
+            let described = self.endpoints.rails.with(self.node, |table| table.rails.get(rail as usize).cloned())?;
+            let read = RailKey::of_probe_target(rail, &described.provider, described.probe_target.as_ref()?);
+            return Some(Targets { read, write: described.probe_target });
+        }
         let record = self.session.control.view().read().first_record(self.node).cloned()?;
         self.endpoints.rails.with(self.node, |table| {
             // This only checks that the node has listed a current read key on this rail. The key is fetched below.

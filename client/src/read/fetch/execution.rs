@@ -11,7 +11,7 @@
 
 use crate::{
     checksum::{self, Sum},
-    endpoints::{Source, transfer_time},
+    endpoints::{ServedRegion, transfer_time},
     read::{
         check::{CopyError, Expected},
         fetch::{
@@ -21,6 +21,7 @@ use crate::{
             plan::{Frame, Plan, RUN_BYTES, Run, Trouble, plan_hedge},
             records::FailedRegions,
             schedule::{ReadPermit, Schedule},
+            source::{ReadError, RegionSource},
             stripes::STRIPED_BYTES_MIN,
         },
         payload_target::PayloadTarget,
@@ -36,7 +37,7 @@ use futures::{
     stream::FuturesUnordered,
 };
 use parking_lot::Mutex;
-use quarry_fabric::{OperationError, Span, Wait};
+use quarry_fabric::{Span, Wait};
 use quarry_wire::{
     frame::HEADER_BYTES_MAX,
     ids::{NamespaceId, NodeId, RegionId},
@@ -75,7 +76,7 @@ pub(crate) struct Execution<'e, 'a> {
     batch: &'e Batch<'a>,
     plan: &'e Plan,
     /// For each region of the plan, its read source or the reason why it has none.
-    sources: Vec<Result<Source, CopyError>>,
+    sources: Vec<Result<RegionSource, CopyError>>,
     /// A hedge is not hedged again.
     is_hedge: bool,
     /// The nodes whose reads have lost to a hedge.
@@ -110,11 +111,15 @@ impl<'e, 'a> Execution<'e, 'a> {
             let unreachable = |last: &str| CopyError::Unreachable { node: region.node, last: last.to_owned() };
             let record = view.record(region, incarnation);
             let record = record.ok_or_else(|| unreachable("the region incarnation that held the copy is gone"))?;
+            if view.is_served() {
+                let served = ServedRegion { namespace: batch.namespace, region, incarnation };
+                return Ok(RegionSource::Served(served, record.epoch));
+            }
             let source = endpoints.source(record, bytes).and_then(|mut source| {
                 if bytes >= STRIPED_BYTES_MIN && plan.runs.len() > 1 {
                     endpoints.add_stripes(&mut source, |rail, key, wanted| stripes.of(region, rail, key, wanted))?;
                 }
-                Ok(source)
+                Ok(RegionSource::OneSided(source))
             });
             source.map_err(|error| {
                 if error.is_local() { CopyError::Local(Box::new(error)) } else { unreachable(&error.to_string()) }
@@ -135,7 +140,7 @@ impl<'e, 'a> Execution<'e, 'a> {
         let runs = self.plan.runs.iter().map(|run| (self.node(run), run.bytes));
         let mut schedule = Schedule::new(runs, self.batch.fetcher.session.next_call_id() >> 32);
         for ((region, _), source) in self.plan.regions.iter().zip(&self.sources) {
-            schedule.widen(region.node, source.as_ref().map_or(1, |source| source.width));
+            schedule.widen(region.node, source.as_ref().map_or(1, RegionSource::width));
         }
         let schedule = Mutex::new(schedule);
         let first_permits = from_fn(|| schedule.lock().start());
@@ -384,7 +389,7 @@ impl<'e, 'a> Execution<'e, 'a> {
             return self.post(run, first, posting).await;
         }
         // The parts take turns on the rails if there are several, and otherwise stay on one stripe.
-        let step = usize::from(self.sources[run.region].as_ref().is_ok_and(|source| source.width > 1));
+        let step = usize::from(self.sources[run.region].as_ref().is_ok_and(|source| source.width() > 1));
         let post =
             |(index, part)| self.post(run, part, Posting { slot: posting.slot + index * step, wait: Wait::until });
         let reads: Vec<_> = once(first).chain(further).enumerate().map(post).collect();
@@ -399,19 +404,20 @@ impl<'e, 'a> Execution<'e, 'a> {
             // Even a short deadline must leave time for the journals.
             timeout = timeout.min(self.batch.deadline.saturating_duration_since(Instant::now()) / 3);
         }
-        let Fetcher { endpoints, stripes, .. } = self.batch.fetcher;
-        let Part { offset, bytes, local } = part;
-        let wait = (posting.wait)(self.batch.deadline).or_stalled_for(timeout + transfer_time(length(bytes)));
-        endpoints.read(source, posting.slot, run.offset + offset, bytes, local, wait).await.map_err(|error| {
-            if let Some(cause) = error.local_cause() {
-                return CopyError::Local(Box::new(cause.clone()));
-            }
-            if matches!(error, OperationError::Deadline | OperationError::NotStarted) {
-                self.stalled.lock().push(self.node(run));
-            }
-            stripes.forget(self.plan.regions[run.region].0);
-            self.batch.failed.lock().insert(self.plan.regions[run.region], source.epoch);
-            self.unreachable(run, &error)
+        let Batch { fetcher, deadline, .. } = *self.batch;
+        let wait = (posting.wait)(deadline).or_stalled_for(timeout + transfer_time(length(part.bytes)));
+        source.read(fetcher, posting.slot, run.offset, part, (deadline, wait)).await.map_err(|error| {
+            let why = match error {
+                ReadError::Local(cause) => return CopyError::Local(Box::new(cause)),
+                ReadError::Stalled(why) => {
+                    self.stalled.lock().push(self.node(run));
+                    why
+                }
+                ReadError::Failed(why) => why,
+            };
+            fetcher.stripes.forget(self.plan.regions[run.region].0);
+            self.batch.failed.lock().insert(self.plan.regions[run.region], source.epoch());
+            self.unreachable(run, &why)
         })
     }
 

@@ -71,6 +71,9 @@ impl Fetcher {
     /// The records of those `regions` whose rails must be looked up before they can be read.
     fn unprepared(&self, regions: &[(RegionId, Incarnation)]) -> Vec<RegionRecord> {
         let view = self.session.control.view().read();
+        if view.is_served() {
+            return Vec::new();
+        }
         let records = regions.iter().filter_map(|(region, incarnation)| view.record(*region, *incarnation));
         records.filter(|record| self.endpoints.rails.is_unprepared(record, true)).cloned().collect()
     }
@@ -86,6 +89,7 @@ impl Fetcher {
         let mut failed_regions = FailedRegions::new();
         let is_found = |get: &&mut PendingGet| matches!(get.state, State::Found { .. });
         if gets.iter_mut().any(|get| is_found(&get))
+            && !self.session.is_served()
             && let Err(error) = self.endpoints.ready(deadline).await
         {
             for get in gets.iter_mut().filter(is_found) {

@@ -2,7 +2,7 @@
 //!
 //! `fetcher.rs` runs the rounds. `plan.rs` chooses the copies, `schedule.rs` orders their reads, and `execution.rs`
 //! performs them, cut up by `parts.rs` and spread by `stripes.rs`. `hedge.rs` decides when to read a second copy, and
-//! `records.rs` finds a new read key after a failure.
+//! `records.rs` finds a new read key after a failure. `source.rs` lets the data nodes serve a client that has no keys.
 
 pub(crate) mod execution;
 mod fetcher;
@@ -11,6 +11,7 @@ mod parts;
 pub(crate) mod plan;
 pub(crate) mod records;
 mod schedule;
+mod source;
 pub(crate) mod stripes;
 
 pub(crate) use fetcher::Fetcher;

@@ -5,10 +5,12 @@
 
 use crate::read::fetch::plan::RUN_BYTES;
 use quarry_fabric::{FabricError, LocalBuffer, Pieces, Span};
+use quarry_wire::{frame::HEADER_BYTES_MAX, limits::SERVED_BYTES_MAX};
 use std::{ops::Range, sync::Arc};
 
 const PART_BYTES: usize = 1 << 20;
 const _: () = assert!(PART_BYTES as u64 == RUN_BYTES, "no operation should take much longer than a full run");
+const _: () = assert!((2 * PART_BYTES + HEADER_BYTES_MAX) as u64 <= SERVED_BYTES_MAX, "a part is served in one call");
 
 /// One operation of a read.
 pub(crate) struct Part {

@@ -151,14 +151,14 @@ async fn fetch_record(
     if reply.incarnation.map(Incarnation::from) != Some(incarnation) {
         return RecordStatus::Gone;
     }
-    if reply.record.is_empty() {
-        return RecordStatus::Rotating;
+    match control.with_refreshed_view(deadline, |view| view.add_record(&reply)).await {
+        Ok(true) => RecordStatus::Record,
+        Ok(false) => RecordStatus::Rotating,
+        Err(error) => {
+            tracing::warn!(%region, %error, "region record from data node failed verification");
+            RecordStatus::NoReply
+        }
     }
-    if let Err(error) = control.with_refreshed_view(deadline, |view| view.add_signed_record(&reply.record)).await {
-        tracing::warn!(%region, %error, "region record from data node failed verification");
-        return RecordStatus::NoReply;
-    }
-    RecordStatus::Record
 }
 
 #[cfg(test)]

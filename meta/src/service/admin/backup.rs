@@ -79,6 +79,7 @@ async fn stream<S: Replicated>(
         hosted.group.read_index(deadline).await.map_err(|error| refusals::read_refused(hosted.id(), error))?;
     }
     let (state, applied) = hosted.group.with(|machine, applied| (machine.state().clone(), applied));
+    let state = state.for_backup();
     let (generation, shards) = groups.directory.read(|directory| (directory.generation(), directory.shards()));
     let head = v1::SavedHead {
         cluster: config.cluster.0.to_vec().into(),

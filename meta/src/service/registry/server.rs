@@ -6,7 +6,9 @@
 use super::{
     damage,
     heartbeat::{heartbeat, incarnations},
-    re_sign, stops,
+    re_sign,
+    roll_call::RollCall,
+    stops,
 };
 use crate::{
     budget,
@@ -20,12 +22,17 @@ use crate::{
         liveness::NodeLiveness,
     },
     groups::Groups,
+    members::upgrade::Upgrader,
     service::previous_release,
     service::validate::{forgotten, node_refused},
 };
-use quarry_meta_state::directory::{DirectoryCommand, DirectoryOutcome, Labels, regions::RegionRefusal};
+use quarry_meta_state::{
+    StateVersion,
+    directory::{DirectoryCommand, DirectoryOutcome, Labels, regions::RegionRefusal},
+};
 use quarry_proto::{
     convert::{self, required},
+    protocol,
     refusal::Refusal,
     services::Registry,
     v1,
@@ -49,7 +56,9 @@ pub(crate) struct RegistryService {
     host: Host,
     groups: Arc<Groups>,
     liveness: Arc<NodeLiveness>,
+    upgrader: Arc<Upgrader>,
     registrations: Registrations,
+    roll_call: RollCall,
 }
 
 impl RegistryService {
@@ -59,14 +68,17 @@ impl RegistryService {
         host: Host,
         groups: Arc<Groups>,
         liveness: Arc<NodeLiveness>,
+        upgrader: Arc<Upgrader>,
     ) -> Self {
-        Self { gate, config, host, groups, liveness, registrations: Registrations::default() }
+        let (registrations, roll_call) = Default::default();
+        Self { gate, config, host, groups, liveness, upgrader, registrations, roll_call }
     }
 
     async fn register(
         &self,
         request: v1::RegisterRegionRequest,
         caller: &Caller,
+        protocol: u32,
         deadline: Instant,
     ) -> Result<v1::RegisterRegionReply, Refusal> {
         let region: RegionId = required("region", request.region)?.into();
@@ -91,6 +103,9 @@ impl RegistryService {
         let index = region.index;
         let bytes = request.length;
         previous_release::check_registration(&request)?;
+        self.upgrader.admit_data_node(node, protocol)?;
+        // The list counts even if the node is refused below, and may itself revoke the node's key.
+        self.roll_call.admit(&self.config, &self.groups, node, &request.revocations, deadline).await?;
         if request.starting {
             let starts = &self.liveness.refused_starts;
             self.groups.directory.read(|directory| starts.record(directory, node, &request.address, Instant::now()));
@@ -140,6 +155,7 @@ impl RegistryService {
             incarnation: Some(incarnation.into()),
             cluster: self.config.cluster.0.to_vec().into(),
             generation: self.groups.directory.read(|directory| directory.generation().0),
+            withholds_keys: self.groups.directory.read(|directory| directory.has_entered(StateVersion::V13)),
         })
     }
 
@@ -175,7 +191,8 @@ impl Registry for RegistryService {
     ) -> Result<Response<v1::RegisterRegionReply>, Status> {
         let deadline = self.gate.deadline(&request);
         let caller = Caller::of(request.extensions());
-        self.gate.call(self.register(request.into_inner(), &caller, deadline)).await
+        let protocol = protocol::newest_of(request.metadata().as_ref());
+        self.gate.call_unheld(self.register(request.into_inner(), &caller, protocol, deadline)).await
     }
 
     async fn record_region(
@@ -184,14 +201,16 @@ impl Registry for RegistryService {
     ) -> Result<Response<v1::RecordRegionReply>, Status> {
         let deadline = self.gate.deadline(&request);
         let caller = Caller::of(request.extensions());
-        self.gate.call(record(&self.groups, request.into_inner(), &caller, deadline)).await
+        self.gate.call_unheld(record(&self.groups, request.into_inner(), &caller, deadline)).await
     }
 
     async fn heartbeat(&self, request: Request<v1::HeartbeatRequest>) -> Result<Response<v1::HeartbeatReply>, Status> {
         let caller = Caller::of(request.extensions());
         self.gate
-            .call(async {
-                caller.is_node(Role::DataNode, NodeId(request.get_ref().node), "Heartbeat")?;
+            .call_unheld(async {
+                let node = NodeId(request.get_ref().node);
+                caller.is_node(Role::DataNode, node, "Heartbeat")?;
+                self.upgrader.admit_data_node(node, protocol::newest_of(request.metadata().as_ref()))?;
                 heartbeat(&self.groups, &self.liveness, request.into_inner())
             })
             .await
@@ -203,7 +222,7 @@ impl Registry for RegistryService {
     ) -> Result<Response<v1::AnnounceStopReply>, Status> {
         let deadline = self.gate.deadline(&request);
         let caller = Caller::of(request.extensions());
-        self.gate.call(stops::announce(&self.groups, request.into_inner(), &caller, deadline)).await
+        self.gate.call_unheld(stops::announce(&self.groups, request.into_inner(), &caller, deadline)).await
     }
 
     async fn deregister(
@@ -212,7 +231,7 @@ impl Registry for RegistryService {
     ) -> Result<Response<v1::DeregisterReply>, Status> {
         let deadline = self.gate.deadline(&request);
         let caller = Caller::of(request.extensions());
-        self.gate.call(self.end_incarnations(request.into_inner(), &caller, deadline)).await
+        self.gate.call_unheld(self.end_incarnations(request.into_inner(), &caller, deadline)).await
     }
 
     async fn silences(&self, _: Request<v1::SilencesRequest>) -> Result<Response<v1::SilencesReply>, Status> {
@@ -221,7 +240,7 @@ impl Registry for RegistryService {
             let capacity = Some(budget::own_capacity(&self.config, &self.host));
             Ok(v1::SilencesReply { wall_ms: self.config.wall.now_ms(), capacity, ..report })
         };
-        self.gate.call(report).await
+        self.gate.call_unheld(report).await
     }
 
     async fn admit_certificate(
@@ -230,25 +249,25 @@ impl Registry for RegistryService {
     ) -> Result<Response<v1::AdmitCertificateReply>, Status> {
         let deadline = self.gate.deadline(&request);
         let caller = Caller::of(request.extensions());
-        self.gate.call(re_sign::admit(&self.groups, request.into_inner(), &caller, deadline)).await
+        self.gate.call_unheld(re_sign::admit(&self.groups, request.into_inner(), &caller, deadline)).await
     }
 
     async fn batches(&self, request: Request<v1::BatchesRequest>) -> Result<Response<v1::BatchesReply>, Status> {
         let deadline = self.gate.deadline(&request);
         let caller = Caller::of(request.extensions());
-        self.gate.call(re_sign::batches(&self.groups, request.into_inner(), &caller, deadline)).await
+        self.gate.call_unheld(re_sign::batches(&self.groups, request.into_inner(), &caller, deadline)).await
     }
 
     async fn resign(&self, request: Request<v1::ResignRequest>) -> Result<Response<v1::ResignReply>, Status> {
         let deadline = self.gate.deadline(&request);
         let caller = Caller::of(request.extensions());
-        self.gate.call(re_sign::resign(&self.groups, request.into_inner(), &caller, deadline)).await
+        self.gate.call_unheld(re_sign::resign(&self.groups, request.into_inner(), &caller, deadline)).await
     }
 
     async fn check_copy(&self, request: Request<v1::CheckCopyRequest>) -> Result<Response<v1::CheckCopyReply>, Status> {
         let deadline = self.gate.deadline(&request);
         let caller = Caller::of(request.extensions());
-        self.gate.call(damage::check_copy(&self.groups, request.into_inner(), &caller, deadline)).await
+        self.gate.call_unheld(damage::check_copy(&self.groups, request.into_inner(), &caller, deadline)).await
     }
 }
 

@@ -21,11 +21,16 @@ use quarry_wire::{
     signed::Signed,
 };
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+/// The boot ID of a region that has not registered since a restore. A process never has it. It is a reserved value and
+/// no `Option`, so that every state version can store it.
+const NOT_BOOTED: u128 = 0;
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct RegionEntry {
     pub(super) state: RegionState,
-    /// Random ID of the last registration; identifies retries.
+    /// Random ID of the last registration, or [`NOT_BOOTED`]; identifies retries.
     pub(super) boot_id: u128,
     /// The newest record of the current incarnation.
     pub(super) record: Option<Numbered<RegionRecord>>,
@@ -218,6 +223,39 @@ impl Directory {
         self.index_node(region.node);
         self.end_stop(region.node);
         incarnation
+    }
+
+    /// Forgets all registrations offline, directly after [`super::DirectoryCommand::RaiseGeneration`], so that
+    /// [`Self::awaited_data_nodes`] can tell when a data node has returned.
+    pub fn await_data_nodes(&mut self) {
+        for stored in self.regions.values_mut() {
+            assert!(!stored.state.up, "a new generation ends all incarnations");
+            stored.boot_id = NOT_BOOTED;
+        }
+    }
+
+    /// The data nodes that may return after a restore. It is empty once any data node has registered since.
+    #[must_use]
+    pub fn awaited_data_nodes(&self) -> BTreeSet<NodeId> {
+        if self.regions.values().any(|stored| stored.boot_id != NOT_BOOTED) {
+            return BTreeSet::new();
+        }
+        let may_return = |node: &NodeId| self.node(*node).is_some_and(|it| it.standing != Standing::Decommissioned);
+        self.data_nodes().filter(may_return).collect()
+    }
+
+    /// Blanks the read keys in this copy of the state, and the signatures, against which a guessed key could be tested.
+    /// A backup does not need them, because a restore drops all records.
+    #[must_use]
+    pub fn without_read_keys(mut self) -> Self {
+        let regions: Vec<RegionId> = self.regions.keys().copied().collect();
+        for region in regions {
+            if let Some(record) = self.regions.get_mut(&region).and_then(|stored| stored.record.as_mut()) {
+                record.signed.statement.read_key = 0;
+                record.signed.signature.0.fill(0);
+            }
+        }
+        self
     }
 
     /// Removes the node's regions and extents. All its regions must be down.

@@ -5,13 +5,12 @@
 
 use crate::{CallError, DIRECTORY, call, lag, members};
 use quarry_fabric::FabricAddress;
-use quarry_proto::{rpc, v1};
+use quarry_proto::{records, rpc, v1};
 use quarry_tools_common::exit::Format;
 use quarry_trust::{Expect, Trust};
 use quarry_wire::{
     ids::{FeedNumber, NodeId},
     region::RegionRecord,
-    signed::Signed,
 };
 use std::{str::FromStr, time::Duration};
 
@@ -43,16 +42,17 @@ pub struct Known {
     pub records: Vec<RegionRecord>,
     /// The data nodes.
     pub nodes: Vec<v1::DataNodeInfo>,
+    /// Whether the records came without their read keys, because the caller may not read everything.
+    pub are_keys_withheld: bool,
 }
 
 impl Known {
     /// Decodes the region records. Signatures are not verified, because no data is read through these records.
     #[must_use]
     pub fn of(changes: v1::Changes) -> Self {
-        let decode = |bytes: &bytes::Bytes| Signed::<RegionRecord>::decode(bytes).ok().map(|signed| signed.statement);
-        let mut records: Vec<RegionRecord> = changes.records.iter().filter_map(decode).collect();
+        let mut records = records::unverified(&changes.records, &changes.keyless_records);
         records.sort_by_key(|record| record.region);
-        Self { records, nodes: changes.data_nodes }
+        Self { records, nodes: changes.data_nodes, are_keys_withheld: !changes.keyless_records.is_empty() }
     }
 
     /// A data node by its number.

@@ -15,7 +15,7 @@ use quarry_tools_common::{
 use serde_json::json;
 use std::process::ExitCode;
 
-const HINT: &str = "every meta node must be updated and running";
+const HINT: &str = "every node must be updated, and every meta node running";
 
 pub(crate) async fn run(target: &ClusterArgs, format: Format) -> Result<ExitCode, Failure> {
     let (named, trust) = configured_metas(target)?;

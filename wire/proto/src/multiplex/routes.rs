@@ -88,6 +88,7 @@ services! {
         Confirm confirm, true;
         Arm arm, false;
         Close close, false;
+        ReadFrames read_frames, true;
     }
     durability: durability_server::Durability {
         GrantWith grant_with, false;

@@ -9,6 +9,7 @@ use crate::{
         admission::{CallPermit, call_timed_out},
         connections::ConnectionState,
     },
+    scope::Limited,
 };
 use bytes::Bytes;
 use futures::{FutureExt as _, future::BoxFuture};
@@ -26,6 +27,8 @@ use tracing::Instrument as _;
 pub(super) struct Peer {
     pub(super) server: Multiplexer,
     pub(super) caller: Caller,
+    /// Checks the requests and filters the replies, unless the caller may read everything.
+    pub(super) limited: Option<Limited>,
     pub(super) connection: Arc<ConnectionState>,
 }
 
@@ -97,9 +100,7 @@ impl Peer {
         permit.reserve_request(request.get_ref().len())?;
         request.extensions_mut().insert(self.caller.clone());
         let services = &*self.server.services;
-        // A client whose certificate lists namespaces has its request checked and its reply filtered.
-        let limited = self.server.scope.as_ref().and_then(|scope| scope.limited(&self.caller));
-        let reply = match limited {
+        let reply = match &self.limited {
             Some(client) => client.dispatch(services, path, request).await?,
             None => services.dispatch(path, request).await?,
         };

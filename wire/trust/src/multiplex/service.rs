@@ -70,7 +70,8 @@ impl Service<http::Request<Body>> for Multiplexer {
             return ready(Ok(Status::unimplemented("unknown method").into_http()));
         }
         let connection = self.admission.state_of(request.extensions().get::<Connection<TcpConnectInfo>>());
-        let peer = Peer { server: self.clone(), caller: Caller::of(request.extensions()), connection };
+        let limited = self.scope.as_ref().and_then(|scope| scope.limited(&request));
+        let peer = Peer { server: self.clone(), caller: Caller::of(request.extensions()), limited, connection };
         let mut response = http::Response::new(Body::new(Session::new(peer, request.into_body())));
         response.headers_mut().insert(http::header::CONTENT_TYPE, GRPC_CONTENT_TYPE);
         ready(Ok(response))

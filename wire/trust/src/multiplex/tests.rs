@@ -107,7 +107,9 @@ impl Open {
         let (admission, scope) = (Admission::new(limits), Some(Scope::new(Arc::new(Names))));
         let server = Multiplexer { admission, scope, ..Multiplexer::for_fake(Arc::new(Obedient)) };
         let (connection, (requests, received)) = (ConnectionState::detached(&limits), mpsc::unbounded());
-        let peer = Peer { server: server.clone(), caller, connection: Arc::clone(&connection) };
+        let opening = http::Request::builder().header(quarry_proto::protocol::HEADER, 2).extension(caller.clone());
+        let limited = server.scope.as_ref().unwrap().limited(&opening.body(()).unwrap());
+        let peer = Peer { server: server.clone(), caller, limited, connection: Arc::clone(&connection) };
         let replies = Body::new(Session::new(peer, Body::new(Requests(received))));
         Self { server, connection, requests, replies, inbox: Inbox::default() }
     }

@@ -1,7 +1,7 @@
 //! Confines a client to the namespaces that its certificate lists. Keeps *Namespaces stay apart*.
 //!
 //! The layer checks a request before its service sees it, and removes other namespaces from the reply. It reads no
-//! message of an unlimited caller.
+//! message of a caller that may read everything.
 //!
 //! | module | responsibility |
 //! | --- | --- |
@@ -16,6 +16,7 @@ mod limited;
 mod unary;
 
 pub use layer::{Scope, Scoped};
+pub(crate) use limited::Limited;
 
 use quarry_proto::refusal::Refusal;
 use quarry_wire::ids::NamespaceId;

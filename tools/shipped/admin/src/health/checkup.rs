@@ -11,7 +11,7 @@ use quarry_client::{Clock as _, SystemClock};
 use quarry_proto::{refusal::Refusal, v1};
 use quarry_tools_common::output::plural;
 use quarry_trust::{Names, Trust};
-use quarry_wire::{ids::NodeId, region::RegionRecord, signed::Signed};
+use quarry_wire::ids::NodeId;
 use serde::Serialize;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -61,6 +61,7 @@ impl Checkup {
             checkup.warn("space", super::largest_users::warnings(leader, footprints));
         }
         checkup.warn("meta disk", metas.iter().filter_map(|(_, reply)| reply.disk_warning.clone()));
+        checkup.warn("meta disk", metas.iter().filter_map(|(_, reply)| durable::volatile_folder(reply)));
         checkup.warn("drain", data_nodes.iter().filter_map(drain_warning));
         if !metas.is_empty() && metas.iter().all(|(_, reply)| reply.upgrade_unfinished) {
             checkup.warn("upgrade", [UNFINISHED_UPGRADE.to_owned()]);
@@ -158,10 +159,10 @@ impl Checkup {
                     if !reply.rail_warning.is_empty() {
                         self.warn("fabric.rails", [format!("on {name}, {}", reply.rail_warning)]);
                     }
-                    let record = reply.records.first().and_then(|bytes| Signed::<RegionRecord>::decode(bytes).ok());
+                    let records = quarry_proto::records::unverified(&reply.records, &reply.keyless_records);
                     self.warn(
                         "fabric.bind",
-                        record.and_then(|it| regions::loopback_warning(&node.address, &it.statement)),
+                        records.first().and_then(|it| regions::loopback_warning(&node.address, it)),
                     );
                 }
                 Ok(reply) => {

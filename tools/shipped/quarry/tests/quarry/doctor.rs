@@ -71,7 +71,7 @@ async fn doctor_checks_every_node_and_names_a_dead_one() {
     assert_eq!(code(&keys.arg(up.dir.join("root.key")).arg("--out").arg(&limited).output().unwrap()), 0);
     let (output, report) = doctor(&[&named[..], &["--credentials", limited.to_str().unwrap()]].concat(), dir.path());
     let states =
-        ["meta node", "data node", "fabric read", "namespace"].map(|check| of(&report, check)[0]["state"].as_str());
+        ["meta node", "data node", "data path", "namespace"].map(|check| of(&report, check)[0]["state"].as_str());
     assert_eq!((code(&output), states), (0, ["ok", "ok", "ok", "warn"].map(Some)), "{report}");
 
     let pid = up.pids()[1];

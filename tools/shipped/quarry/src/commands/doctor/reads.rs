@@ -13,6 +13,8 @@ use std::{io::ErrorKind, net::SocketAddr, time::Duration};
 use tokio::net::TcpStream;
 
 const CHECK: &str = "fabric read";
+/// The name of the check with credentials that get no read keys. It then reads nothing of a region over the fabric.
+const KEYLESS_CHECK: &str = "data path";
 /// A probe gets at least this long, even in a large cluster. A healthy one takes milliseconds.
 const PROBE_LIMIT_MIN: Duration = Duration::from_secs(1);
 
@@ -35,15 +37,23 @@ pub(super) async fn check(cluster: &Cluster, trust: &Trust, timeout: Duration) -
     let times = probes.iter().filter_map(|probe| probe.outcome.as_ref().ok());
     let passed = times.clone().max().map(|slowest| {
         let nodes = plural(probes.len(), "live data node");
-        Finding::ok(
-            CHECK,
-            format!("16 KiB from {} of {nodes}, each within {} ms", times.count(), slowest.as_millis() + 1),
-        )
+        let found = format!("16 KiB from {} of {nodes}, each within {} ms", times.count(), slowest.as_millis() + 1);
+        if known.are_keys_withheld && trust.identity().is_some_and(|it| it.is_limited()) {
+            return Finding::ok(
+                name(&known),
+                format!("{found}; with these credentials, they serve all reads over TLS"),
+            );
+        }
+        Finding::ok(name(&known), found)
     });
     let mut records = probes.iter().filter_map(|probe| known.first_record(probe.node));
     let is_card = records.any(|record| !super::fabric::SOFTWARE.contains(&record.provider.as_str()));
     let limits = super::machine::check_client_limits(probes.len(), is_card);
     passed.into_iter().chain(failures.into_iter().flatten()).chain(of_rails(&rails)).chain([limits]).collect()
+}
+
+fn name(known: &Known) -> &'static str {
+    if known.are_keys_withheld { KEYLESS_CHECK } else { CHECK }
 }
 
 /// A bad rail is a warning, because the node's other rails take over.
@@ -62,7 +72,7 @@ fn of_rails(probes: &[RailProbe]) -> Vec<Finding> {
         }
     }
     if findings.is_empty() && !probes.is_empty() {
-        findings.push(Finding::ok(CHECK, format!("read and wrote through {}", plural(probes.len(), "rail"))));
+        findings.push(Finding::ok(CHECK, format!("moved data both ways through {}", plural(probes.len(), "rail"))));
     }
     findings
 }
@@ -94,12 +104,13 @@ fn probe_limit(nodes: usize, timeout: Duration) -> Duration {
 async fn failure(known: &Known, probe: &PathProbe, timeout: Duration) -> Option<Finding> {
     let error = probe.outcome.as_ref().err()?;
     let found = format!("data node {} at {}: {error}", probe.node.0, probe.address);
+    let check = name(known);
     Some(match error {
-        PathError::NoData { .. } => Finding::fail(CHECK, found, remedy(evidence(known, probe, timeout).await)),
+        PathError::NoData { .. } => Finding::fail(check, found, remedy(evidence(known, probe, timeout).await)),
         PathError::NoReply { .. } => {
-            Finding::fail(CHECK, found, "check that the node runs, and the route, firewall and MTU to that address")
+            Finding::fail(check, found, "check that the node runs, and the route, firewall and MTU to that address")
         }
-        _ => Finding::warn(CHECK, found, "fix that, or check again if the node has just started"),
+        _ => Finding::warn(check, found, "fix that, or check again if the node has just started"),
     })
 }
 

@@ -1,0 +1,82 @@
+//! The two ways to read a region: one-sided with its read key, or served by its data node if the client gets no keys.
+//! `execution.rs` treats both alike.
+
+use super::{Fetcher, parts::Part};
+use crate::{
+    endpoints::{ServedRegion, Source},
+    session::retry::Fault,
+};
+use quarry_fabric::{FabricError, OperationError, Wait};
+use quarry_wire::ids::RegionEpoch;
+use tokio::time::Instant;
+
+/// How one region is read.
+pub(super) enum RegionSource {
+    OneSided(Source),
+    /// With the epoch of the region's record.
+    Served(ServedRegion, RegionEpoch),
+}
+
+/// Why a part was not read.
+pub(super) enum ReadError {
+    /// This process or its host cannot use the fabric.
+    Local(FabricError),
+    /// The node has completed no read in time.
+    Stalled(String),
+    Failed(String),
+}
+
+impl RegionSource {
+    /// The number of rails.
+    pub(super) fn width(&self) -> usize {
+        match self {
+            Self::OneSided(source) => source.width,
+            Self::Served(..) => 1,
+        }
+    }
+
+    pub(super) fn epoch(&self) -> RegionEpoch {
+        match self {
+            Self::OneSided(source) => source.epoch,
+            Self::Served(_, epoch) => *epoch,
+        }
+    }
+
+    /// Reads `part` of the run at `run_offset`. Workers with consecutive numbers use different connections.
+    pub(super) async fn read(
+        &self,
+        Fetcher { endpoints, .. }: &Fetcher,
+        worker: usize,
+        run_offset: u64,
+        Part { offset, bytes, local }: Part,
+        (deadline, wait): (Instant, Wait),
+    ) -> Result<(), ReadError> {
+        let start = run_offset + offset;
+        match self {
+            Self::OneSided(source) => Ok(endpoints.read(source, worker, start, bytes, local, wait).await?),
+            Self::Served(region, _) => {
+                // Boxed to keep this future out of the one-sided reads.
+                let served = Box::pin(endpoints.read_served(region, worker, start..start + bytes, deadline, wait));
+                local.fill(&served.await?).map_err(|_| ReadError::Failed("its reply has the wrong length".to_owned()))
+            }
+        }
+    }
+}
+
+impl From<OperationError> for ReadError {
+    fn from(error: OperationError) -> Self {
+        match error.local_cause() {
+            Some(cause) => Self::Local(cause.clone()),
+            None if matches!(error, OperationError::Deadline | OperationError::NotStarted) => {
+                Self::Stalled(error.to_string())
+            }
+            None => Self::Failed(error.to_string()),
+        }
+    }
+}
+
+impl From<Fault> for ReadError {
+    fn from(fault: Fault) -> Self {
+        if fault == Fault::TimedOut { Self::Stalled(fault.to_string()) } else { Self::Failed(fault.to_string()) }
+    }
+}
