@@ -13,7 +13,7 @@ from statistics import median
 from harness.command_line import output_file, print_row
 from harness.mooncake import has_mooncake, start_mooncake
 from harness.processes import Host, Process
-from harness.quarry import start_touched_cache
+from harness.quarry import limited_credentials, start_touched_cache
 from harness.redis import has_redis, start_redis
 
 HERE = Path(__file__).resolve().parent
@@ -56,7 +56,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=11)
     parser.add_argument("--memory-gib", type=int, default=8, help="deleted values occupy it for some seconds")
-    parser.add_argument("--durable", action="store_true", help="Quarry and Redis sync each put; omits Mooncake")
+    kind = parser.add_mutually_exclusive_group()
+    kind.add_argument("--durable", action="store_true", help="Quarry and Redis sync each put; omits Mooncake")
+    kind.add_argument("--limited", action="store_true", help="adds a client that is limited to its namespace")
     parser.add_argument("--out", type=output_file, help="a JSON file to write too")
     arguments = parser.parse_args()
     with ExitStack() as cleanup:
@@ -64,6 +66,8 @@ def main() -> None:
         host = Host(cleanup, working_folder=HERE)
         role = "durable" if arguments.durable else "quarry"
         contenders = {"Python": host.start("Python", *CONTENDERS, role, file)}
+        if arguments.limited:
+            contenders["Limited"] = host.start("Limited", *CONTENDERS, "limited", file, limited_credentials(file))
         if has_mooncake() and not arguments.durable:
             contenders["Mooncake"] = host.start("Mooncake", *CONTENDERS, "mooncake", start_mooncake(cleanup))
         if has_redis():

@@ -1,5 +1,5 @@
 """The Python clients in `compare.py`, a process each: `quarry CLUSTER_FILE`, `mooncake MASTER` or `redis PORT`.
-`durable CLUSTER_FILE` is Quarry with a durable namespace.
+`durable CLUSTER_FILE` is Quarry with a durable namespace, and `limited CLUSTER_FILE CREDENTIALS` with a limit.
 
 For each input line `SIZE BATCH COUNT`, a contender puts two sets of new values, gets the first, reads the second into
 registered memory and deletes both. It prints the seconds per set as `[put, get, get_into]`. Reads are cold, and are
@@ -26,10 +26,12 @@ REDIS_REPLY_BYTES_MAX = 1 << 20
 
 
 class Quarry:
-    def __init__(self, file: str, source: Any, target: Any, is_durable: bool = False) -> None:
+    def __init__(
+        self, file: str, source: Any, target: Any, is_durable: bool = False, credentials: str | None = None
+    ) -> None:
         import quarry_store
 
-        self.client = quarry_store.connect(file)
+        self.client = quarry_store.connect(file, credentials=credentials)
         self.client.register(target)
         if is_durable:
             self.space = self.client.create_namespace("durable", durable=True, copies=1)
@@ -198,7 +200,7 @@ def run_round(store: Quarry | Mooncake | Redis, prefix: str, source: Any, target
     return [put, get, get_into]
 
 
-def main(role: str, address: str) -> None:
+def main(role: str, address: str, credentials: str | None = None) -> None:
     results = open_replies()
     pools = np.resize(np.arange(251, dtype="u1"), POOL_BYTES), np.zeros(POOL_BYTES, "u1")
     store: Quarry | Mooncake | Redis
@@ -207,7 +209,7 @@ def main(role: str, address: str) -> None:
     elif role == "mooncake":
         store = Mooncake(address, *pools)
     else:
-        store = Quarry(address, *pools, is_durable=role == "durable")
+        store = Quarry(address, *pools, is_durable=role == "durable", credentials=credentials)
     for number, line in enumerate(sys.stdin):
         size, batch, count = map(int, line.split())
         source, target = (pool[: size * count].reshape(count, size) for pool in pools)

@@ -20,6 +20,7 @@ AS_ADMIN = f"env QUARRY_CLUSTER={CLUSTER_FILE} QUARRY_CREDENTIALS=admin.pem"
 RAFT_ADMIN = f"{AS_ADMIN} raft-admin"
 # The scrub's default rate is small for a real disk, but would take all of a slowed one.
 JOURNAL_ON_DISK = 'journal = { size = "8GiB", scrub_rate = 0 }'
+FOLDER_IN_MEMORY = "metadata.allow_volatile = true"
 JOURNAL_IN_MEMORY = 'journal = { size = "1GiB", allow_volatile = true }'
 
 
@@ -38,11 +39,12 @@ class Cluster:
         addresses = json.dumps([network.address(meta) for meta in metas])
         Path(CLUSTER_FILE).write_text(f"version = 1\n{names}\nmetas = {addresses}\n")
         sh("quarry keys client --root root.key --role admin --name admin --out admin.pem")
-        sh(f"quarry keys client --root root.key --role writer --role reader --name client --out {CREDENTIALS}")
+        limit = f"--namespace {BLOCKS} --namespace {OBJECTS}" if self.options.limited else ""
+        sh(f"quarry keys client --root root.key --role writer --role reader --name client {limit} --out {CREDENTIALS}")
         plan = ["version = 1", names.replace("uuid =", "cluster ="), f"shards = {self.options.shards}"]
         for meta in metas:
             network.plug(meta)
-            self._create("meta", meta, [f"raft.shards = {self.options.shards}", *settings])
+            self._create("meta", meta, [f"raft.shards = {self.options.shards}", FOLDER_IN_MEMORY, *settings])
             [certificate] = re.findall("^certificate = .*", Path(f"{meta}/node.key").read_text(), re.M)
             plan += ["[[metas]]", f"node = {meta}", f'address = "{network.address(meta)}"', certificate]
         Path("plan.toml").write_text("\n".join(plan))
@@ -60,6 +62,7 @@ class Cluster:
                 f'labels.host = "h{node}"',
                 JOURNAL_ON_DISK if self.disks else JOURNAL_IN_MEMORY,
                 'origin.folder = "../origin"',
+                'cache.drain_timeout = "0s"',
                 *(setting.replace("NODE", str(node)) for setting in more),
             ]
             self._create("datanode", node, settings)

@@ -21,6 +21,9 @@ class Options:
     store: str = option("quarry", "`engine` is Quarry's BlockClient, and `sockets` plain TCP")
     fault: str = option("none", "the fault of the scenario `grey`")
     ipv6: bool = option(False, "gives the hosts IPv6 addresses; only for Quarry, without a fault")
+    limited: bool = option(
+        False, "limits Quarry's clients to their namespaces, so that the data nodes serve their reads"
+    )
     nodes: int = option(8, "data nodes")
     clients: int = option(8, "clients, each on a host of its own")
     shards: int = option(1, "shards")

@@ -1,6 +1,7 @@
 """Starts a benchmark's cluster on this machine, from a given `quarry` command or from the installed Python package."""
 
 import json
+import subprocess
 import time
 from contextlib import ExitStack
 from pathlib import Path
@@ -49,6 +50,15 @@ def start_touched_cache(cleanup: ExitStack, memory_gib: int) -> Path:
         space.delete_many(keys)
         time.sleep(QUARANTINE)
     return cluster.file
+
+
+def limited_credentials(cluster_file: Path) -> Path:
+    """Makes a writer's credentials that are limited to `NAMESPACE`, for a local cluster."""
+    path, root = cluster_file.with_name("limited.pem"), cluster_file.with_name("root.key")
+    limit = ["--role=writer", "--name=limited", f"--namespace={NAMESPACE}"]
+    command = ["quarry", "keys", "client", f"--root={root}", *limit, f"--out={path}"]
+    subprocess.run(command, check=True, capture_output=True, timeout=TIMEOUT)
+    return path
 
 
 def start_sharded_cache(cleanup: ExitStack, shards: int, copies: int, node_bytes: int) -> str:
