@@ -316,39 +316,3 @@ class WriteFile(io.BufferedIOBase):
         self._state = "discarded"
         if self._pid == os.getpid():
             _logger.error("%s is discarded, because it was never closed", self.path)
-
-
-class CompressedFile(io.BufferedIOBase):
-    """Closes a compressor and then its file. fsspec leaves the latter to garbage collection."""
-
-    def __init__(self, compressor: Any, file: WriteFile) -> None:
-        self._compressor = compressor
-        self._file = file
-
-    @property
-    def closed(self) -> bool:
-        return self._file.closed
-
-    def writable(self) -> bool:
-        return True
-
-    def write(self, data: Any, /) -> int:
-        return int(self._compressor.write(data))
-
-    def flush(self) -> None:
-        """Does nothing, like the file's."""
-
-    def close(self) -> None:
-        try:
-            if not self._file.closed:
-                self._compressor.close()
-        except BaseException:
-            self._file.discard()
-            raise
-        self._file.close()
-
-    def _dealloc_warn(self, wrapper: object) -> None:
-        self._file._dealloc_warn(wrapper)
-
-    def __del__(self) -> None:
-        """See `WriteFile.__del__`."""

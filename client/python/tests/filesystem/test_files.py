@@ -29,6 +29,8 @@ OPENERS: dict[str, tuple[Callable[[AbstractFileSystem, str], Any], str | bytes]]
     "text-gzip": (lambda fs, url: fs.open(url, "w", compression="gzip"), "data"),
     "url": (lambda _, url: fsspec.open(url, "wb"), b"data"),
     "url-text-gzip": (lambda _, url: fsspec.open(url, "w", compression="gzip"), "data"),
+    "opened-gzip": (lambda fs, url: fsspec.open(fs.unstrip_protocol(url), "wb", compression="gzip").open(), b"data"),
+    "opened-text-gzip": (lambda fs, url: fsspec.open(fs.unstrip_protocol(url), "w", compression="gzip").open(), "data"),
 }
 
 
@@ -56,7 +58,7 @@ def test_a_block_publishes_unless_it_raises(fs: AbstractFileSystem, once: Object
     assert (gzip.decompress(stored) if "gzip" in kind else stored) == b"data"
 
 
-@pytest.mark.parametrize("kind", ["binary", "text", "gzip", "text-gzip"])
+@pytest.mark.parametrize("kind", ["binary", "text", "gzip", "text-gzip", "opened-gzip", "opened-text-gzip"])
 def test_a_close_during_an_exception_raises_and_keeps_the_old_object(
     fs: AbstractFileSystem, mutable: Objects, kind: str
 ) -> None:
@@ -71,6 +73,21 @@ def test_a_close_during_an_exception_raises_and_keeps_the_old_object(
             file.close()
     file.close()
     assert mutable.get("file") == b"old"
+
+
+@pytest.mark.parametrize("compression", ["gzip", "bz2", "xz", "zip"])
+def test_the_close_of_a_compressor_publishes_its_file(
+    fs: AbstractFileSystem, once: Objects, tmp_path: Path, compression: str
+) -> None:
+    url = f"quarry://{once.name}/file"
+    file = fsspec.open(url, "wb", compression=compression).open()
+    file.write(b"data")
+    assert compression == "zip" or file.tell() == 4
+    file.close()
+    with fsspec.open(url, compression=compression) as stored:
+        assert stored.read() == b"data"
+    with fsspec.open(tmp_path / "local", "wb", compression="gzip") as local:
+        assert isinstance(local, gzip.GzipFile)
 
 
 def test_a_close_within_the_files_block_leaves_the_decision_to_the_block(fs: AbstractFileSystem, once: Objects) -> None:
@@ -101,7 +118,7 @@ def test_a_close_after_a_failed_write_raises(
         file.close()
 
 
-@pytest.mark.parametrize("kind", ["binary", "text", "gzip", "text-gzip"])
+@pytest.mark.parametrize("kind", ["binary", "text", "gzip", "text-gzip", "opened-gzip", "opened-text-gzip"])
 def test_a_file_that_is_never_closed_is_discarded_and_an_error_is_logged(
     fs: AbstractFileSystem, once: Objects, caplog: pytest.LogCaptureFixture, kind: str
 ) -> None:

@@ -7,12 +7,12 @@ from fsspec.compression import compr
 from fsspec.core import get_compression
 
 from ..._core.calls import complete
-from .. import _checkpoints, _outage, _saves, _writing
+from .. import _checkpoints, _compression, _outage, _saves, _writing
 from .._callers import is_torch, is_torchtitan, reported_to_trainer
 from .._entry import Entry
 from .._names import METADATA, is_marker
 from .._reading import ReadFile
-from .._writing import CompressedFile, Draft, WriteFile
+from .._writing import Draft, WriteFile
 from .base import Base
 
 
@@ -34,8 +34,9 @@ class Files(Base):
         if mode not in ("wb", "xb", "ab") or not (compression := get_compression(os.fspath(path), compression)):
             return super().open(path, mode, block_size, cache_options, compression, **options)
 
+        # A transaction must get the file itself, and not its compressor.
         file = super().open(path, mode, **options)
-        return CompressedFile(compr[compression](file, mode="w"), file)
+        return compr[compression](file, mode="w")
 
     def _open(
         self, path: str, mode: str = "rb", block_size: int | None = None, autocommit: bool = True, **options: Any
@@ -46,6 +47,8 @@ class Files(Base):
         entry = complete(self._locate(path))
         if mode == "rb":
             return self._open_to_read(entry, block_size, options)
+
+        _compression.wrap_compressors()
 
         # An object cannot grow, so an append writes it anew.
         start = b""
