@@ -6,6 +6,7 @@
 //! | A move deletes a source only when its own, distinct target holds its bytes. | [`check_targets`], [`check_overlap`], [`secure_copy`] |
 //! | The files of a step share one fate. | [`MarkerPlan`], [`RequiredPart`], [`marker_ttl`], and the cluster's markers |
 //! | No file of a save has the name of another save's. | [`with_files_renamed`] |
+//! | The files of a replaced save stay until the origin has the new marker. | [`remove_unused_files`] |
 //! | A marker's parts are the ones that it was saved with. | [`find_replaced_part`] |
 //! | No call silently leaves a run without a checkpoint that lasts. | [`await_successors`], [`RunWatch`] |
 //! | A delete follows the uploads beside it, and a pointer its weights. | [`UploadWait`], [`is_pointer`], [`COMMIT_FILE`] |
@@ -28,6 +29,7 @@ pub use super::{
         replaced::find_replaced_part,
         rotation::{REMOVAL_TIMEOUT, UploadWait},
         successors::await_successors,
+        unused::remove_unused_files,
         watch::RunWatch,
     },
 };

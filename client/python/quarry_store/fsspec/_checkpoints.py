@@ -46,7 +46,7 @@ def prepare(entry: Entry, options: PutOptions) -> Steps[PutOptions]:
     if not (shard := SAVED_SHARD.fullmatch(entry.name)):
         return options
 
-    was_unseen = _is_origin_unseen(entry)
+    was_unseen = is_origin_unseen(entry)
     if marker := (yield from _find_marker(entry)):
         # A name of its own belongs to one save, so the shard repairs this checkpoint or lies beside it.
         if shard["save"] and (entry.objects.overwrite or entry.name in (yield from referred_to(entry, marker))):
@@ -54,7 +54,7 @@ def prepare(entry: Entry, options: PutOptions) -> Steps[PutOptions]:
         raise complete_error(entry)
     if not _is_conditional(options):
         leftover = yield from _outage.stat_for_write(entry)
-        if entry.objects.overwrite and (was_unseen or _is_origin_unseen(entry)):
+        if entry.objects.overwrite and (was_unseen or is_origin_unseen(entry)):
             # The origin may have a checkpoint here, whose shard the upload or delete of a plain overwrite would take.
             version = leftover.version if leftover and leftover.state else None
             options = options | {"if_absent": not version, "if_version": version}
@@ -115,10 +115,10 @@ def _is_conditional(options: PutOptions) -> bool:
 
 def is_known_absent(entry: Entry) -> Steps[bool]:
     """Whether the cluster lacks the object, and the origin has answered that it does too."""
-    return not (_is_origin_unseen(entry) or (yield from _outage.stat_for_write(entry)) or _is_origin_unseen(entry))
+    return not (is_origin_unseen(entry) or (yield from _outage.stat_for_write(entry)) or is_origin_unseen(entry))
 
 
-def _is_origin_unseen(entry: Entry) -> bool:
+def is_origin_unseen(entry: Entry) -> bool:
     """Whether `stat_for_write` leaves out what only the origin has. The call itself may change that."""
     return bool(entry.objects.origin) and (entry.cluster_only or _outage.is_away(entry))
 
@@ -141,10 +141,10 @@ def prepare_marker(
     marker: Entry, content: bytes, options: PutOptions, others: Parts = NO_PARTS
 ) -> Steps[tuple[list[ObjectStat], PutOptions]]:
     """Returns the parts that `put_marker` names, and the options of its put."""
-    lengths = dict.fromkeys(others.listed, 0) | _required_lengths(marker, content)
+    lengths = dict.fromkeys(others.listed, 0) | required_lengths(marker, content)
     if not lengths and len(others.beside) <= Rules.NAMED_MAX:
         lengths = dict.fromkeys(others.beside, 0)
-    found = yield from _find_parts(marker, {*lengths})
+    found = yield from find_parts(marker, {*lengths})
     for part in found:
         if fault := Rules.part_fault(part, None, lengths[part.key]):
             # It counts as missing, because it may be a leftover that the copy has yet to replace.
@@ -174,8 +174,8 @@ def check_source(marker: Entry) -> Steps[list[str]]:
         content = b"" if named else (yield from handles.get(marker.objects, marker.key)) or b""
     if not named:
         yield from check_not_replaced(marker)
-    lengths = _required_lengths(marker, content)
-    for stat in (yield from _find_parts(marker, {*named, *lengths})):
+    lengths = required_lengths(marker, content)
+    for stat in (yield from find_parts(marker, {*named, *lengths})):
         if fault := Rules.part_fault(stat, named.get(stat.key), lengths.get(stat.key, 0)):
             raise OSError(errno.EIO, f"the checkpoint is broken: {stat.key} {fault}", marker.parent.path)
     return [*named]
@@ -196,14 +196,14 @@ def copied_parts(source: Entry, target: Entry, targets: Mapping[str, str]) -> St
     return keys
 
 
-def _required_lengths(marker: Entry, content: bytes) -> dict[str, int]:
+def required_lengths(marker: Entry, content: bytes) -> dict[str, int]:
     """The keys that the bytes of a marker refer to, each with the end of its last item."""
     if (files := Rules.files_in(content)) is None:
         raise OSError(errno.EIO, f"the checkpoint is broken: {marker.name} is truncated", marker.parent.path)
     return {marker.sibling(name).key: length for name, length in files.items()}
 
 
-def _find_parts(marker: Entry, keys: set[str]) -> Steps[list[ObjectStat]]:
+def find_parts(marker: Entry, keys: set[str]) -> Steps[list[ObjectStat]]:
     """Returns the stat of each key, from the cluster or else the origin. Raises if one is missing."""
     found = {stat.key: stat for stat in (yield from marker.parent.records()) if stat.key in keys} if keys else {}
     for key in sorted(keys - found.keys()):

@@ -17,6 +17,7 @@ from fsspec.asyn import AsyncFileSystem
 from fsspec.implementations.local import LocalFileSystem
 
 from .._native import Objects, Rules
+from .._objects.options import PutOptions
 from ._names import DRAFT, WAITING, is_marker
 from ._rules import warn
 
@@ -39,6 +40,8 @@ class Plan:
         self.pairs = pairs
         self.folders = sorted(folders)
         self.targets = dict(pairs)
+        self.conditions: dict[str, PutOptions] = {}
+        """The conditions that the puts of some targets need; see `_overwrites`."""
         planned = Rules.plan_copies([target for _, target in pairs])
         self.markers = [pairs[marker] for marker, _ in planned]
         self.parts = {pairs[marker].target: {pairs[part].target for part in parts} for marker, parts in planned}

@@ -4,15 +4,22 @@ The native `Rules` keep a move or delete from losing checkpoints. A `RunWatch` r
 are stored before a change, and returns warnings afterwards if the change has harmed them.
 """
 
+import asyncio
 import errno
 import warnings
 from collections.abc import Iterable
 
-from .._core.calls import Steps, step
+from .._core.calls import Steps, complete_async, step
 from .._native import Objects, Rules, RunWatch
 from .._objects.options import UPLOAD_TIMEOUT, Terms
 from . import _outage
 from ._entry import Entry
+
+FOREGROUND_WAIT = 10.0
+"""For this many seconds, a call waits for the upload that lets it delete a replaced save."""
+
+_background: set[asyncio.Future[None]] = set()
+"""An event loop keeps only weak references to its tasks."""
 
 
 def warn(message: str) -> None:
@@ -57,6 +64,30 @@ def await_uploads_beside(named: list[Entry], removed: list[Entry], timeout: floa
             warn(f"nothing is deleted, and {path} stays until you repeat the rm: {message}")
             return False
     return True
+
+
+def remove_unused_files(marker: Entry, kept: set[str], is_overwritten: bool, is_save: bool) -> Steps[None]:
+    """Deletes the files of the save that `marker` has replaced. Those of an overwritten one wait for its upload.
+
+    `kept` has the keys that the call has written. Only a save deletes the shards of another program.
+    """
+    terms = Terms(cluster_only=marker.cluster_only, include_origin_only=is_save and not marker.cluster_only)
+    timeout = UPLOAD_TIMEOUT if is_overwritten else None
+    call = Rules.remove_unused_files(marker.objects._native.with_options(terms), marker.key, kept, timeout)
+    if message := (yield from step(call)):
+        warn(message)
+
+
+async def finish_in_background(removals: Iterable[Steps[None]]) -> None:
+    """Lets `removals` go on after `FOREGROUND_WAIT`, because a trainer must not wait for a long upload."""
+    tasks = [asyncio.ensure_future(complete_async(steps)) for steps in removals]
+    for task in tasks:
+        _background.add(task)
+        task.add_done_callback(_background.discard)
+    if tasks:
+        done, _ = await asyncio.wait(tasks, timeout=FOREGROUND_WAIT)
+        for task in done:
+            task.result()
 
 
 def watch(changed: Iterable[Entry]) -> Steps[list[RunWatch]]:

@@ -7,15 +7,15 @@ have appeared since its save began. If that leaves a choice, another save has wr
 A shard here is a `.distcp` file of tensors, and the marker is `.metadata` or the `__RANK.metadata` of one rank. A save
 calls `begin`, `prepare_shard` for each shard, `put_draft` for `.metadata.tmp`, and `commit` for the rename.
 
-A save may replace a complete checkpoint after a rollback, which is torchtitan's resuming from an earlier step. The old
-shards then go after the rename.
+A save may replace a complete checkpoint after a rollback, which is torchtitan's resuming from an earlier step. Its
+rename overwrites the marker if the namespace allows that, and the old shards go once the origin has the new marker.
 """
 
 import errno
 import sys
 import threading
-import warnings
 from collections import defaultdict
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import NamedTuple
 
@@ -25,7 +25,7 @@ from .._object_stat import ObjectStat
 from .._objects import handles
 from .._objects.options import PutOptions, Terms
 from .._objects.saves import Files, Saves, is_notice, leftovers_in, notice_for, shard_name
-from ..errors import ConflictError, InvalidArgumentError, QuarryError
+from ..errors import ConflictError, InvalidArgumentError
 from . import _checkpoints, _copies, _outage, _rules
 from ._entry import Entry, Memory
 from ._names import METADATA, SAVED_SHARD, TORCH_SHARD, is_marker, parts_in, step_of
@@ -43,11 +43,11 @@ class _Draft(NamedTuple):
     """What the rename of a `.metadata.tmp` needs to know of its save."""
 
     replaces: bool
-    """Whether torch is to delete a marker before the rename."""
+    """Whether the save has seen a marker that it is to replace."""
     may_replace: bool
     """Whether the marker may overwrite one that the save has not seen."""
     watches: list[RunWatch]
-    """The run as it was before torch deleted the marker."""
+    """The run as it was before the replacement."""
 
 
 _loads: Memory[_Load] = Memory()
@@ -64,6 +64,7 @@ def note_resume(marker: Entry) -> None:
 
 def begin(folder: Entry) -> Steps[None]:
     """Notes what earlier attempts have left, and removes what no rank of this save will."""
+    _drafts.drop(folder.child(f"{METADATA}.tmp"))
     with folder.errors():
         files = yield from _saves_in(folder).files()
     _earlier.get_or_set(folder, {})[threading.get_ident()] = files
@@ -88,16 +89,14 @@ def begin(folder: Entry) -> Steps[None]:
 
 
 def has_marker(marker: Entry) -> Steps[bool]:
-    """Answers torch's `exists`. After `put_draft`, torch deletes the marker if the answer is yes."""
-    draft = _drafts.get(marker.at_key(f"{marker.key}.tmp"))
-    # A marker that has shown up since the draft, as at the end of an outage, is not this save's to delete.
-    if draft and not draft.replaces:
+    """Answers torch's `exists`. After `put_draft` it says no, because torch would delete the marker."""
+    if _drafts.get(marker.at_key(f"{marker.key}.tmp")):
         return False
     return bool((yield from _outage.stat_for_write(marker)))
 
 
 def check_wait(shard: Entry, options: PutOptions) -> None:
-    """Refuses a `wait_for_origin` that the marker's put would refuse, by when torch has deleted the old marker."""
+    """Refuses a `wait_for_origin` that the marker's put would refuse, by when the old marker may be deleted."""
     terms = Terms(**options)
     native = shard.objects._native.with_options(terms)
     uploads_at_once = native.uploads_at_once if terms.upload is None else terms.upload == "auto"
@@ -122,13 +121,13 @@ def prepare_shard(shard: Entry, options: PutOptions, may_replace: bool) -> Steps
 
 
 def put_draft(draft: Entry, content: bytes, options: PutOptions, may_replace: bool) -> Steps[None]:
-    """Puts `.metadata.tmp`. Torch deletes the old `.metadata` next, so this is the last chance to refuse."""
+    """Puts `.metadata.tmp`, or refuses the save."""
     # The markers of single ranks replace none, because they could not all do so at once.
     is_of_all_ranks = draft.name == f"{METADATA}.tmp"
     marker = (yield from _marker_to_replace(draft, may_replace)) if is_of_all_ranks else None
     if not marker:
         yield from _checkpoints.check_incomplete(draft)
-    elif not _checkpoints.is_local(marker):
+    elif not _checkpoints.is_local(marker) and not _may_overwrite(draft, options):
         # This raises while the origin is away: the delete would stay pending, and keep the new marker out.
         yield from draft.parent.with_origin.is_folder()
     taken = (yield from _checkpoints.referred_to(draft, marker)) if marker else set()
@@ -179,8 +178,11 @@ def _own_shards(draft: Entry, wanted: set[str], taken: set[str]) -> Steps[dict[s
     return names
 
 
-def commit(draft: Entry, marker: Entry, options: PutOptions) -> Steps[None]:
-    """Renames `draft` to `marker`, deletes the shards that this leaves without use, and warns of a weakened run."""
+def commit(draft: Entry, marker: Entry, options: PutOptions) -> Steps[list[Steps[None]]]:
+    """Renames `draft` to `marker`, deletes the files that this leaves without use, and warns of a weakened run.
+
+    Returns the deletes that must wait for the marker's upload.
+    """
     # A rename that ends no save of this process is the user's, and overwrites like any other.
     save = _drafts.get(draft) or _Draft(replaces=False, may_replace=True, watches=[])
     _drafts.drop(draft)
@@ -188,39 +190,58 @@ def commit(draft: Entry, marker: Entry, options: PutOptions) -> Steps[None]:
     opened = yield from draft.open()
     content = yield from opened.read(range(opened.stat.size))
     options = PutOptions(content_type=opened.stat.content_type, metadata=opened.stat.metadata) | options
-    if save.replaces:
-        options["timeout"] = _REPLACE_TIMEOUT
     if not save.may_replace:
         options = saves.create_once(options)
     parts, options = yield from _checkpoints.prepare_marker(marker, content, options)
-    is_only_save = save.replaces or (marker.name == METADATA and (yield from _checkpoints.is_known_absent(marker)))
-    with marker.errors():
-        leftovers = yield from saves.commit(marker.name, content, parts, options)
+    is_first = not save.replaces and marker.name == METADATA and (yield from _checkpoints.is_known_absent(marker))
+
+    def put(options: PutOptions) -> Steps[Files]:
+        with marker.errors():
+            return (yield from saves.commit(marker.name, content, parts, options))
+
+    is_overwritten = False
+    if save.replaces and _may_overwrite(marker, options):
+        # No put replaces the marker of another program.
+        with suppress(FileExistsError):
+            leftovers = yield from put(options)
+            is_overwritten = True
+    if not is_overwritten:
+        if save.replaces:
+            yield from _outage.delete(marker)
+            options["timeout"] = _REPLACE_TIMEOUT
+        leftovers = yield from put(options)
     _outage.note_marker(marker, exists=True)
     yield from draft.delete(opened.stat)
 
+    removals = []
     if referenced := parts_in(content):
         # The origin may have another marker, which needs its shards until this one has replaced it.
         yield from saves.sweep([name for name, stat in leftovers.items() if stat.state != "uploaded"])
-        if is_only_save:
-            yield from _delete_unused_shards(marker.parent, referenced, save.replaces)
-    yield from _rules.warn_after_copy(save.watches)
+        kept = {marker.sibling(name).key for name in referenced}
+        if is_overwritten:
+            removals.append(_rules.remove_unused_files(marker, kept, is_overwritten=True, is_save=True))
+        elif save.replaces:
+            yield from _rules.remove_unused_files(marker, kept, is_overwritten=False, is_save=True)
+        elif is_first:
+            yield from _delete_unused_shards(saves, referenced)
+    # The origin has the old save until the new one arrives.
+    is_arriving = is_overwritten and (stat := (yield from marker.record())) and not _checkpoints.is_local(stat)
+    if not is_arriving:
+        yield from _rules.warn_after_copy(save.watches)
+    return removals
 
 
-def _delete_unused_shards(folder: Entry, referenced: set[str], replaces: bool) -> Steps[None]:
-    """Deletes the shards of a replaced checkpoint, and those that a failed copy has left or uploaded."""
-    cluster_only = folder.cluster_only or not replaces
-    try:
-        _, stats = yield from handles.list_folder(folder.objects, folder.prefix, cluster_only=cluster_only)
-        names = {stat.key.removeprefix(folder.prefix) for stat in stats}
-        # The markers of single ranks may name the others.
-        if any(map(is_marker, names - {METADATA})):
-            return
-        if keys := [folder.prefix + name for name in names - referenced if SAVED_SHARD.fullmatch(name)]:
-            yield from handles.delete_many(folder.objects, keys, include_origin_only=not cluster_only)
-    except QuarryError as error:
-        message = f"{folder.path} is complete, but shards of an earlier save remain in it: {error}"
-        warnings.warn(message, RuntimeWarning, stacklevel=1)
+def _may_overwrite(entry: Entry, options: PutOptions) -> bool:
+    """Whether the new marker takes the old one's place in one step. One that is never uploaded would only hide it."""
+    return entry.objects.overwrite and not (entry.objects.origin and options.get("upload") == "never")
+
+
+def _delete_unused_shards(saves: Saves, referenced: set[str]) -> Steps[None]:
+    """Deletes the shards that a failed copy has left or uploaded."""
+    names = {name for name in (yield from saves.files()) if "/" not in name}
+    # The markers of single ranks may name the others.
+    if not any(map(is_marker, names - {METADATA})):
+        yield from saves.sweep([name for name in names - referenced if SAVED_SHARD.fullmatch(name)])
 
 
 def _marker_to_replace(entry: Entry, may_replace: bool) -> Steps[ObjectStat | None]:

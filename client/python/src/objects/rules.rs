@@ -17,7 +17,7 @@ use quarry_client::{
     rules::{self, FoundPart, MarkerPlan, ObjectLocation, RequiredPart, UploadWait},
 };
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     path::PathBuf,
     time::{Duration, SystemTime},
 };
@@ -116,6 +116,19 @@ impl Rules {
     fn find_replaced_part(objects: &Objects, marker: String) -> PyResult<Call> {
         let objects = objects.handle.get()?.clone();
         Call::new(None, async move { Ok(rules::find_replaced_part(&objects, &marker).await?) }.boxed())
+    }
+
+    /// Returns a warning if files stay.
+    #[staticmethod]
+    fn remove_unused_files(
+        objects: &Objects,
+        marker: String,
+        kept: BTreeSet<String>,
+        timeout: Option<f64>,
+    ) -> PyResult<Call> {
+        let objects = objects.handle.get()?.clone();
+        let timeout = timeout.map(|seconds| span("timeout", seconds)).transpose()?;
+        Call::new(None, async move { Ok(rules::remove_unused_files(&objects, &marker, &kept, timeout).await) }.boxed())
     }
 
     #[staticmethod]

@@ -2,14 +2,19 @@
 
 import json
 import pickle
+from contextlib import suppress
 from itertools import permutations
 from pathlib import Path
+from typing import Any
 
+import fsspec
 import pyarrow.fs
 import pytest
 from fsspec import AbstractFileSystem
 
-from quarry_store import LocalCluster, Objects, Run
+from quarry_store import InvalidArgumentError, LocalCluster, Objects, Run
+from quarry_store.fsspec import _writing
+from quarry_store.fsspec._entry import Entry
 from support import run_python
 
 SHARDS = ["__0_0.distcp", "__1_0.distcp"]
@@ -149,3 +154,68 @@ def test_a_download_over_a_checkpoint_never_leaves_a_marker_beside_two_saves(
             fs.get(f"{once.name}/{text}/", f"{tmp_path}/", recursive=True, batch_size=1)
         assert (tmp_path / SHARDS[0]).read_bytes() == files(text)[SHARDS[0]]
         assert (tmp_path / ".metadata").exists() == has_marker
+
+
+@pytest.mark.parametrize("marker", [".metadata", "commit_success.txt"])
+@pytest.mark.parametrize("via", ["put", "copy", "mv", "pipe"])
+def test_a_failed_copy_over_a_checkpoint_never_leaves_a_marker_beside_two_saves(
+    fs: AbstractFileSystem, mutable: Objects, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, via: str, marker: str
+) -> None:
+    names, target = [marker, "model.pt", "optimizer.pt"], f"{mutable.name}/run/step-1"
+    single = fsspec.filesystem("quarry", batch_size=1)
+
+    def copy(text: str) -> None:
+        if via == "put":
+            for name in names:
+                (tmp_path / name).write_text(text)
+            single.put(f"{tmp_path}/", f"{target}/", recursive=True)
+        elif via == "pipe":
+            single.pipe({f"{target}/{name}": text.encode() for name in names})
+        else:
+            mutable.put_many({f"source/{name}": text.encode() for name in names})
+            getattr(single, via)(f"{mutable.name}/source/", f"{target}/", recursive=True)
+
+    def stored() -> list[bytes | None]:
+        return mutable.get_many([f"run/step-1/{name}" for name in names])
+
+    def fail_at_last_part(entry: Entry, *arguments: Any) -> Any:
+        if entry.name == "optimizer.pt":
+            raise ConnectionError
+        return prepare(entry, *arguments)
+
+    copy("old")
+    prepare = _writing._prepare
+    with monkeypatch.context() as patch:
+        patch.setattr(_writing, "_prepare", fail_at_last_part)
+        for text, expected in (("old", [b"old", b"old", b"old"]), ("new", [None, b"new", b"old"])):
+            with pytest.raises(ConnectionError):
+                copy(text)
+            assert stored() == expected
+    for text in ("new", "newer"):
+        copy(text)
+        assert stored() == [text.encode()] * 3
+
+
+def test_a_copy_that_is_refused_or_discarded_leaves_the_checkpoint_in_its_place(
+    fs: AbstractFileSystem, mutable: Objects
+) -> None:
+    def step(number: int, text: bytes) -> dict[str, bytes]:
+        return {f"{mutable.name}/{number}/{name}": text for name in (".metadata", "model.pt")}
+
+    fs.pipe(step(1, b"old"))
+    mutable.put("2/.metadata", b"broken", after=[mutable.put("2/model.pt", b"broken")])
+    mutable.put("2/model.pt", b"replaced")
+    with pytest.raises(OSError, match="was replaced"):
+        fs.copy(f"{mutable.name}/2/", f"{mutable.name}/1/", recursive=True)
+    with pytest.raises(FileExistsError):
+        fs.pipe(step(1, b"new"), mode="create")
+    with pytest.raises(InvalidArgumentError):
+        fs.pipe(step(1, b"new"), ttl=-1)
+    with suppress(InterruptedError), fs.transaction:
+        fs.pipe(step(1, b"new"))
+        raise InterruptedError
+    assert fs.cat([*step(1, b"")]) == step(1, b"old")
+
+    with fs.transaction:
+        fs.pipe(step(1, b"new"))
+    assert fs.cat([*step(1, b"")]) == step(1, b"new")

@@ -202,6 +202,8 @@ class Copy(Action):
             skips_upload=self.never,
             overwrites_hidden=True,
         )
+        if self.via != "gateway" and not isinstance(self, Sync):
+            intent.may_delete = _files_of_replaced_saves(now, copies)
         # The gateway's timeout outlasts the outage.
         if self.outage and self.via != "gateway":
             intent.may_hide = {path for path in intent.targets if now[path].state is None}
@@ -260,6 +262,13 @@ class Copy(Action):
         elif place_of(self.target) == "disk":
             call = world.fs.get
         call(*paths, recursive=True, **_put_options(self.never, self.ttl))
+
+
+def _files_of_replaced_saves(now: Reading, copies: dict[str, list[str]]) -> set[str]:
+    pairs = [(source, it) for source, targets in copies.items() for it in targets if place_of(it) != "disk"]
+    markers = [it for source, it in pairs if basename(it) == ".metadata" and now[it].data != now[source].data]
+    files = {path for it in markers if it in now.files for path in now.within(dirname(it))}
+    return {it for it in files if LEFTOVER.search(it) and not MARKER.fullmatch(it)}
 
 
 @action

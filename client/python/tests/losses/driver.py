@@ -7,6 +7,7 @@ from contextlib import closing, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Literal
+from unittest import mock
 
 import pytest
 from botocore.exceptions import ClientError
@@ -18,6 +19,7 @@ from losses.actions import Action, Resume, Wait, data_of
 from losses.draws import History
 from losses.oracle import ARRIVING, Finding, Intent, Oracle
 from losses.world import TIMEOUT, TTL, CommandError, Site, World, place_of
+from quarry_store.fsspec import _rules
 
 _REFUSALS = (qs.QuarryError, OSError, CommandError, ClientError, CheckpointException)
 
@@ -97,7 +99,9 @@ class _Driver:
         with warnings.catch_warnings(record=True) as caught, self._world.outage() if action.outage else nullcontext():
             warnings.simplefilter("always")
             try:
-                result = action.perform(self._world, intent)
+                # The model takes a delete in the background for one of the next step.
+                with mock.patch.object(_rules, "FOREGROUND_WAIT", TIMEOUT):
+                    result = action.perform(self._world, intent)
             except _REFUSALS as error:
                 cause = error.failures[0][0] if isinstance(error, CheckpointException) else error
                 return Outcome(action, "refused", " ".join(f"{type(cause).__name__}: {cause}".split()))

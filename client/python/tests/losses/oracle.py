@@ -58,7 +58,7 @@ class Intent:
     is_by_name: bool = False
     """The caller names what goes, so rule 3 does not apply."""
     is_replacement: bool = False
-    """The caller accepts that the origin lacks a step until its new save is uploaded."""
+    """The save may replace a complete step. Without overwrite, the origin lacks that until the upload."""
     is_by_gateway: bool = False
     has_ttl: bool = False
     skips_upload: bool = False
@@ -170,6 +170,7 @@ class Oracle:
         self._check_fates(intent)
         self._note_single_files(intent)
         self._check_origins()
+        self._check_replacement(intent)
         if is_silent and not intent.is_by_name:
             self._check_runs(intent)
         if is_silent:
@@ -355,6 +356,14 @@ class Oracle:
                 # The origin may change while its files are read.
                 if wrong and read(marker) == data and self._taken_apart.isdisjoint([marker, *parts]):
                     raise Finding(f"rule 2: the origin has {marker}, but not the {basename(wrong[0])} of that save")
+
+    def _check_replacement(self, intent: Intent) -> None:
+        """Rule 2: the origin has a marker at every moment. `_check_origins` has found its parts."""
+        for marker in (f"{it}/.metadata" for it in intent.saves if intent.is_replacement):
+            old = self._before.checkpoints.get(marker)
+            is_covered = old and old.is_stored and self.is_certain(*old.files) and self._world.space(marker).overwrite
+            if is_covered and self._world.read_home(marker) is None:
+                raise Finding(f"rule 2: the origin has lost {marker} to the save that replaces it")
 
     def _check_runs(self, intent: Intent) -> None:
         """Rule 3."""

@@ -98,6 +98,7 @@ def test_a_save_that_finishes_during_an_outage_leaves_the_origins_step_whole(sit
         eventually(lambda: objects.stat(marker).state == "conflict", TIMEOUT)
         assert loaded_weight(FsspecReader(world.url(_STEP), **world.fs_options)) == 3
         persist_and_remove_each_file(world)
+        assert not list(Path(world.home(_STEP)).glob("*.save-*"))
 
 
 def test_an_overwrite_that_was_asked_for_reaches_the_origin_whole_after_an_outage(site: Site) -> None:

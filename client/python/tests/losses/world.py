@@ -157,7 +157,7 @@ class World:
         kept = [it for it in ended.stdout.splitlines() if "rewind" in arguments and ": kept: " in it]
         for note in ended.stderr.splitlines() + kept:
             # The notice of a wait excuses nothing.
-            if not note.endswith(("already had the same bytes", "--no-wait skips this")):
+            if not note.endswith(("already had the same bytes", "--no-wait skips this", "has their copies")):
                 warnings.warn(note, RuntimeWarning, stacklevel=1)
         return ended.stdout
 

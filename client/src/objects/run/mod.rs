@@ -19,6 +19,7 @@
 //! | `foreign` | the files in a step's folder that a prune leaves |
 //! | `successors`, `watch` | protecting a run from copies and deletes by key |
 //! | `rotation` | making a delete wait for the uploads beside it, in any layout |
+//! | `unused` | deleting the files of a save that another has replaced |
 //! | `rewind` | deleting the steps that the caller names |
 //! | `persist` | uploading one checkpoint on request |
 //! | `markers` | the list of objects that must be uploaded before a marker |
@@ -43,6 +44,7 @@ mod rewind;
 pub(super) mod rotation;
 mod scanner;
 pub(super) mod successors;
+pub(super) mod unused;
 pub(super) mod watch;
 
 pub use folder::{Checkpoint, CheckpointState};

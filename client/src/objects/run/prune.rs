@@ -269,7 +269,7 @@ impl<'a> Pruner<'a> {
     }
 
     /// Returns whether all deletes are done in the origin too.
-    async fn delete_all(&self, files: Vec<&ObjectStat>) -> Result<bool, ObjectError> {
+    pub(super) async fn delete_all(&self, files: Vec<&ObjectStat>) -> Result<bool, ObjectError> {
         let mut is_done = true;
         // The cluster's objects are deleted without `include_origin_only`. With it, the delete would also remove
         // another program's object that has the same key in the origin.

@@ -10,11 +10,12 @@ from fsspec.asyn import AsyncFileSystem, get_loop
 from ..._core.calls import Steps, complete_async
 from ..._core.settings import Location, Options, Settings, resolve
 from ..._native import Rules, RunWatch
-from ..._objects.options import UPLOAD_TIMEOUT, PutOptions
+from ..._objects.options import UPLOAD_TIMEOUT, PutOptions, Terms
 from ...errors import InvalidArgumentError
-from .. import _rules
+from .. import _overwrites, _rules
 from .._callers import Caller, check_caller, is_torchtitan
 from .._entry import Entry
+from .._overwrites import OpenSource, Overwrite
 from .._plan import Pair, Plan
 
 T = TypeVar("T")
@@ -104,6 +105,7 @@ class Base(AsyncFileSystem):
         if "hold" in given:
             raise TypeError("unknown option hold: pass ttl")
         options = self._defaults | {name: given[name] for name in _PUT_OPTIONS if name in given}
+        options |= given.get("_condition") or {}
         return cast(PutOptions, options | {"if_absent": True} if is_exclusive else options)
 
     async def _each(
@@ -134,6 +136,48 @@ class Base(AsyncFileSystem):
         # All files go first, because a marker's list may name some outside its folder.
         await self._each(transfer, [pair for pair in plan.pairs if pair.target not in plan.parts], at_once)
         await self._each(transfer, plan.markers, 1)
+
+    async def _store(
+        self,
+        transfer: Callable[[Pair], Awaitable[object]],
+        plan: Plan,
+        open_source: OpenSource,
+        options: dict[str, Any],
+        at_once: int | None = None,
+        is_deferred: bool = False,
+    ) -> None:
+        """Like `_markers_last` for targets in namespaces, which may have checkpoints. It sets `plan.conditions`.
+
+        `is_deferred` says that a transaction publishes the transfers.
+        """
+        sources = {target: source for source, target in plan.pairs}
+        found: dict[str, Overwrite] = {}
+
+        async def examine(pair: Pair) -> None:
+            marker = await self._entry(pair.target)
+            if marker.objects.overwrite and plan.parts[pair.target]:
+                # An invalid option must not cost the target its marker.
+                marker.objects._native.with_options(Terms(**self._put_options(options, False)))
+                by_key = {it.partition("/")[2]: sources[it] for it in [pair.target, *sorted(plan.parts[pair.target])]}
+                found[pair.target] = await complete_async(_overwrites.examine(marker, by_key, open_source))
+
+        if options.get("mode") != "create":
+            await self._each(examine, plan.markers)
+        for overwrite in (found[target] for _, target in reversed(plan.markers) if target in found):
+            plan.conditions |= overwrite.conditions
+            if is_deferred:
+                self.transaction.files.append(overwrite)
+            else:
+                await complete_async(overwrite.retract())
+
+        await self._markers_last(transfer, plan, at_once)
+        if not is_deferred:
+            kept = {target.partition("/")[2] for target in sources}
+            await _rules.finish_in_background(
+                _rules.remove_unused_files(it.marker, kept, is_overwritten=not it.needs_retraction, is_save=False)
+                for it in found.values()
+                if it.replaces_save
+            )
 
     async def _watch_targets(self, plan: Plan) -> list[RunWatch]:
         """Examines the runs in which `plan` may replace files."""

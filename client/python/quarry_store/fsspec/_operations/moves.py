@@ -4,20 +4,25 @@
 has harmed the checkpoints of a run.
 """
 
+import asyncio
+import logging
 from typing import Any
 
 from fsspec.asyn import sync
 
-from ..._core.calls import complete_async
+from ..._core.calls import Steps, complete_async
 from ..._native import Rules
 from ..._object_stat import ObjectStat
-from .. import _checkpoints, _rules, _saves
+from .. import _checkpoints, _overwrites, _rules, _saves
 from .._callers import reported_to_trainer
 from .._checkpoints import Parts
 from .._names import is_commit, is_marker
 from .._plan import Pair, Plan, plan_copy, warn_of_folder
 from .._writing import Draft
 from .deletes import Deletes, needs_recursive
+
+_NOTICE_AFTER = 2.0
+_logger = logging.getLogger("quarry_store")
 
 
 class Moves(Deletes):
@@ -37,7 +42,8 @@ class Moves(Deletes):
 
         async def copy(pair: Pair) -> None:
             try:
-                stat = await self._cp_file(*pair, plan=None if plan.order == "any" else plan, **options)
+                given: dict[str, Any] = options | {"_condition": plan.conditions.get(pair.target)}
+                stat = await self._cp_file(*pair, plan=None if plan.order == "any" else plan, **given)
                 if not stat and not recursive:
                     warn_of_folder(pair.source)
             except FileNotFoundError as error:
@@ -48,8 +54,11 @@ class Moves(Deletes):
                     _rules.warn(f"{pair.source} is not copied, because it has vanished")
 
         watches = await self._watch_targets(plan)
-        await self._markers_last(copy, plan)
+        await self._store(copy, plan, self._open_source, options)
         await complete_async(_rules.warn_after_copy(watches))
+
+    def _open_source(self, path: str) -> Steps[_overwrites.Source]:
+        return (yield from _overwrites.open_object((yield from self._locate(path))))
 
     async def _cp_file(self, path1: str, path2: str, *, plan: Plan | None = None, **options: Any) -> ObjectStat | None:
         """Reads and puts, also during a transaction. Returns what it has read, or `None` for a folder.
@@ -105,7 +114,8 @@ class Moves(Deletes):
         if isinstance(source, str) and isinstance(target, str) and is_commit(source, target):
             draft = await self._entry(source)
             marker = await self._entry(target)
-            return await complete_async(_saves.commit(draft, marker, self._put_options(options, False)))
+            removals = await complete_async(_saves.commit(draft, marker, self._put_options(options, False)))
+            return await _rules.finish_in_background(removals)
 
         plan = await plan_copy(self, path1, path2, recursive, maxdepth)
         if not plan.pairs:
@@ -120,7 +130,7 @@ class Moves(Deletes):
         messages: list[str] = []
 
         async def copy(pair: Pair) -> None:
-            if stat := await self._cp_file(*pair, plan=plan, **options):
+            if stat := await self._cp_file(*pair, plan=plan, _condition=plan.conditions.get(pair.target), **options):
                 copied[pair.source] = stat
             elif not recursive:
                 _rules.warn(f"{pair.source} is not moved, because a folder needs recursive=True")
@@ -131,10 +141,15 @@ class Moves(Deletes):
 
         source_watches = await complete_async(_rules.watch(await self._entries(source for source, _ in plan.pairs)))
         target_watches = await self._watch_targets(plan)
-        await self._markers_last(copy, plan)
+        await self._store(copy, plan, self._open_source, options)
 
         # A source may be the only version in the origin until its copy is uploaded.
-        await self._each(secure, [pair for pair in plan.pairs if pair.source in copied])
+        reason = "mv waits, because the sources stay until the origin has their copies"
+        notice = asyncio.get_running_loop().call_later(_NOTICE_AFTER, _logger.warning, reason)
+        try:
+            await self._each(secure, [pair for pair in plan.pairs if pair.source in copied])
+        finally:
+            notice.cancel()
         if messages:
             _rules.warn(min(messages))
 

@@ -14,7 +14,7 @@ from fsspec.asyn import sync
 from fsspec.callbacks import DEFAULT_CALLBACK
 
 from ..._core.calls import complete, complete_async, in_thread
-from .. import _rules, _saves, _writing
+from .. import _overwrites, _rules, _saves, _writing
 from .._callers import is_opening_file, is_torch, reported_to_trainer
 from .._checkpoints import Parts
 from .._plan import Pair, Plan, plan_put
@@ -26,7 +26,12 @@ class Writes(Base):
         values = dict(path) if isinstance(path, Mapping) else {os.fspath(path): value}
         plan = Plan([Pair(name, self._strip_protocol(name)) for name in values])
         at_once = options.pop("batch_size", None)
-        await self._markers_last(lambda it: self._pipe_file(it.source, values[it.source], **options), plan, at_once)
+
+        async def store(pair: Pair) -> None:
+            condition = plan.conditions.get(pair.target)
+            await self._pipe_file(pair.source, values[pair.source], _condition=condition, **options)
+
+        await self._store(store, plan, lambda it: _overwrites.open_data(values[it]), options, at_once, self._intrans)
         return [None] * len(values)
 
     async def _pipe_file(self, path: str, value: Any, mode: str = "overwrite", **options: Any) -> None:
@@ -50,11 +55,11 @@ class Writes(Base):
 
         async def upload(pair: Pair) -> None:
             with callback.branched(*pair) as child:
-                await self._upload(*pair, plan, child, **options)
+                await self._upload(*pair, plan, child, _condition=plan.conditions.get(pair.target), **options)
             callback.relative_update(1)
 
         watches = await self._watch_targets(plan)
-        await self._markers_last(upload, plan)
+        await self._store(upload, plan, _overwrites.open_file, options, is_deferred=self._intrans)
         await complete_async(_rules.warn_after_copy(watches))
 
     async def _put_file(

@@ -121,7 +121,8 @@ pub(super) async fn plan(args: &CopyArgs, format: Format) -> Result<Plan, Failur
     }
     check_clashes(&jobs).map_err(clash_failure)?;
     let is_whole = args.range.is_none();
-    let markers = if is_whole { Markers::find(&mut jobs, &places, format).await } else { Markers::default() };
+    let mut markers = if is_whole { Markers::find(&mut jobs, &places, format).await } else { Markers::default() };
+    markers.replaced_timeout = Some(args.transfer.connect.timeout);
     let mut progress = Progress::new(&args.transfer.watch, format, count_keys(&jobs));
     if matches!(destination, Location::Local(_)) && args.recursive && !into_folder && !args.no_target_directory {
         progress.rerun_hint = "run the same command with -T to finish, because the folder exists now";

@@ -6,6 +6,7 @@ use crate::{
         objects::{
             list_all,
             listing::{Listing, left_out_failure, wants_notice, with_notice},
+            location::url,
             modified_text, parse_key, printable, stat_json, state_name, warn,
         },
         values::{
@@ -16,7 +17,7 @@ use crate::{
     },
 };
 use futures::{Stream, StreamExt as _, stream};
-use quarry_client::{Client, Key, ObjectError, ObjectKey, ObjectStat, Objects, Options, UploadState};
+use quarry_client::{Checkpoint, Client, Key, ObjectError, ObjectKey, ObjectStat, Objects, Options, UploadState};
 use quarry_tools_common::{
     exit::{Code, Failure, Format},
     output::plural,
@@ -93,10 +94,28 @@ pub(crate) async fn persist(args: PersistArgs, format: Format) -> Result<(), Fai
     close(client).await;
     let rows = parsed.into_iter().map(|key| {
         let key = key?;
-        let stat = results.next().expect("persist has a result for each key")?;
+        let result = results.next().expect("persist has a result for each key");
+        let stat = result.map_err(|error| persist_failure(&objects, error))?;
         Ok((stat_json(&stat), format!("{key}: {}", state_name(&stat))))
     });
     report(&form, &keys, stream::iter(rows), format).await
+}
+
+/// Names the command that uploads a skipped step.
+fn persist_failure(objects: &Objects, error: ObjectError) -> Failure {
+    if let ObjectError::NotUploaded { stat } = &error
+        && stat.state == Some(UploadState::Never)
+        && objects.policy().origin.is_some()
+    {
+        let key = stat.key.as_str();
+        let mut folders = key.rmatch_indices('/').map(|(slash, _)| &key[..slash]);
+        if let Some((folder, step)) = folders.find_map(|folder| Some((folder, Checkpoint::step_of(folder)?))) {
+            let run = url(&objects.info().name, folder.rsplit_once('/').map_or("", |(run, _)| run).as_bytes());
+            let hint = format!("quarry checkpoint persist {run} {step} uploads a step that its save has skipped");
+            return Failure::from(error).hint(printable(&hint));
+        }
+    }
+    error.into()
 }
 
 /// Prints one row per key.

@@ -26,9 +26,9 @@ use crate::{
         },
     },
 };
-use futures::{StreamExt as _, stream};
+use futures::{FutureExt as _, StreamExt as _, stream};
 use quarry_client::{
-    ObjectError, ObjectKey, ObjectStat, Objects, OriginKind,
+    ObjectError, ObjectKey, ObjectStat, Objects, OriginFailureKind, OriginKind,
     rules::{ObjectLocation, check_overlap, secure_copy},
 };
 use quarry_tools_common::{
@@ -45,7 +45,11 @@ use std::{
     path::{Path, PathBuf},
     time::Duration,
 };
-use tokio::task::spawn_blocking;
+use tokio::{task::spawn_blocking, time::sleep};
+
+/// The time until a wait for uploads is announced, and between its checks of the origin.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+const OUTAGE_HINT: &str = "repeat the command once the origin answers; --wait-origin waits through an outage";
 
 /// The source or the target of a move.
 enum End {
@@ -81,12 +85,19 @@ pub(crate) async fn mv(args: MoveArgs, format: Format) -> Result<(), Failure> {
     transfers.copy_all(&client, jobs, None, progress, &mut Tally::default(), keep).await?;
 
     let stays = |failure: Failure| failure.about(|why| format!("it is copied, but not deleted: {why}"));
+    let destination = ends.iter().flatten().find_map(|(_, target)| target.object());
+    let outage = Box::pin(watch_origin(destination, format)).shared();
     let ends = |index: usize| ends[index].as_ref().expect("a job that ran has its ends");
     let timeout = args.transfer.upload.origin_timeout.unwrap_or(ORIGIN_TIMEOUT);
     let first_warning = OnceCell::new();
     let secure = async |(index, result): (usize, Result<Copied, Failure>)| {
         let mut copied = result?;
-        if let Some(warning) = secure(&ends(index).0, &ends(index).1, &mut copied, timeout).await.map_err(stays)? {
+        let secured = tokio::select! {
+            biased;
+            secured = secure(&ends(index).0, &ends(index).1, &mut copied, timeout) => secured,
+            failure = outage.clone() => Err(failure),
+        };
+        if let Some(warning) = secured.map_err(stays)? {
             first_warning.get_or_init(|| warning);
         }
         Ok(copied)
@@ -120,6 +131,7 @@ pub(crate) async fn mv(args: MoveArgs, format: Format) -> Result<(), Failure> {
         row(&names[index], &result, format, names.len() > 1).map_or(Ok(()), line)?;
         tally.record(printable(&names[index].0), result.map(drop));
     }
+    transfers.markers.remove_replaced_files().await;
     if let Some(warning) = first_warning.get() {
         warn(warning, format);
     }
@@ -133,6 +145,22 @@ pub(crate) async fn mv(args: MoveArgs, format: Format) -> Result<(), Failure> {
     }
     close(client).await;
     result
+}
+
+/// Announces the wait for the uploads of the copies, and ends once their origin has not answered for the timeout. A slow
+/// upload may take much longer. `target` is any of the copies, unless they are files.
+async fn watch_origin(target: Option<(&Objects, &ObjectKey)>, format: Format) -> Failure {
+    let Some((objects, key)) = target else { return std::future::pending().await };
+    sleep(CHECK_INTERVAL).await;
+    warn("waiting: the sources stay until the origin has their copies", format);
+    loop {
+        if let Err(ObjectError::Origin(failure)) = objects.list(key, None, 1).await
+            && failure.kind == OriginFailureKind::Unavailable
+        {
+            return Failure::from(ObjectError::Origin(failure)).hint(OUTAGE_HINT);
+        }
+        sleep(CHECK_INTERVAL).await;
+    }
 }
 
 /// Removes the folders that a move has emptied: local ones, or the objects by which S3 tools mark them.

@@ -7,17 +7,19 @@ use crate::commands::objects::{
     output::prepare,
     printable,
     transfer::{Copied, Job, Target},
+    warn,
 };
 use futures::{StreamExt as _, stream};
 use quarry_client::{
     Deletion, NAMED_MAX, ObjectKey, ObjectOptions, ObjectStat, Objects, UploadState, Version,
-    rules::{MarkerPlan, marker_ttl, parts_prefix},
+    rules::{MarkerPlan, marker_ttl, parts_prefix, remove_unused_files},
 };
 use quarry_tools_common::exit::{Code, Failure, Format};
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
     path::PathBuf,
+    time::Duration,
 };
 use tokio::{sync::SetOnce, time::Instant};
 
@@ -34,6 +36,10 @@ pub(in crate::commands::objects) struct Markers {
     results: Vec<SetOnce<Result<Part, Code>>>,
     /// The objects that the command deletes afterwards.
     pub(crate) surplus: BTreeSet<ObjectKey>,
+    /// The keys that the command writes; empty without markers.
+    targets: BTreeSet<String>,
+    /// How long the files of a replaced save wait for the upload of the new marker. Without it, they stay.
+    pub(crate) replaced_timeout: Option<Duration>,
     pub(crate) format: Format,
 }
 
@@ -71,6 +77,11 @@ impl Markers {
         markers.plan = MarkerPlan::new(pairs);
         markers.results = jobs.iter().map(|_| SetOnce::new()).collect();
         markers.names = jobs.iter().map(|job| job.name.clone()).collect();
+        for job in &*jobs {
+            if let Ok((_, Target::Object(_, key))) = &job.plan {
+                markers.targets.insert(key.to_string());
+            }
+        }
         // A marker shares the fault of one that is its part.
         for index in markers.plan.copy_order(0..jobs.len()) {
             let Some(marker) = markers.by_job.get(&index) else { continue };
@@ -136,9 +147,33 @@ impl Markers {
                 _ => None,
             },
         };
+        if let (Some(marker), Ok(Copied { stat, .. })) = (self.by_job.get(&job), result) {
+            marker.has_replaced.set(marker.earlier_checksum.get().is_some_and(|it| Some(it) != stat.checksum));
+        }
         if let Some(cell) = self.results.get(job) {
             assert!(cell.set(result.as_ref().map(part).map_err(|failure| failure.code)).is_ok(), "a job ends once");
         }
+    }
+
+    /// Notes that `job` is about to overwrite the object `earlier`.
+    pub(crate) fn note_overwrite(&self, job: usize, earlier: &ObjectStat) {
+        if let Some(marker) = self.by_job.get(&job) {
+            marker.earlier_checksum.set(earlier.checksum);
+        }
+    }
+
+    /// Deletes the shards and marks of the saves that the copies have replaced.
+    pub(crate) async fn remove_replaced_files(&self) {
+        let Some(timeout) = self.replaced_timeout else { return };
+        let remove = async |marker: &Marker| {
+            if let Some(Target::Object(objects, key)) = &marker.target
+                && let Some(warning) = remove_unused_files(objects, key.as_str(), &self.targets, Some(timeout)).await
+            {
+                warn(&warning, self.format);
+            }
+        };
+        let replacing = self.by_job.values().filter(|marker| marker.has_replaced.get());
+        stream::iter(replacing).for_each_concurrent(SCANS_AT_ONCE, &remove).await;
     }
 
     /// Removes the destination's markers of a part that is about to be replaced. Old and new parts would otherwise
@@ -158,7 +193,10 @@ impl Markers {
                 Some(Earlier::File(path)) => {
                     fs::remove_file(&path).map(|()| true).map_err(|it| Failure::of_file(&path, &it))
                 }
-                Some(Earlier::Object(objects, stat)) => delete_marker(objects, &stat).await.map(|()| true),
+                Some(Earlier::Object(objects, stat)) => {
+                    marker.earlier_checksum.set(stat.checksum);
+                    delete_marker(objects, &stat).await.map(|()| true)
+                }
                 None => Ok(false),
             };
             let retracted = marker.retracted.get_or_init(retract).await.clone();

@@ -27,6 +27,7 @@ use crate::commands::objects::{input::Stamp, transfer::Target};
 use quarry_client::{ObjectKey, ObjectStat, Version};
 use quarry_tools_common::exit::Failure;
 use std::{
+    cell::Cell,
     collections::BTreeMap,
     time::{Duration, SystemTime},
 };
@@ -57,6 +58,10 @@ struct Marker {
     fault: Option<Failure>,
     /// Whether the destination had such a marker, which was removed so that a part could be replaced.
     retracted: OnceCell<Result<bool, Failure>>,
+    /// The checksum of the object that the command has removed or overwritten in the marker's place.
+    earlier_checksum: Cell<Option<u32>>,
+    /// Whether its copy has taken the place of another save's marker.
+    has_replaced: Cell<bool>,
 }
 
 /// What the copy of a marker needs besides its bytes.

@@ -107,6 +107,7 @@ impl Transfers {
     ) -> Result<(), Failure> {
         let watches = Watches::begin(replaceable(&jobs)).await;
         let printed = self.copy_all(&client, jobs, None, progress, &mut tally, row).await;
+        self.markers.remove_replaced_files().await;
         watches.warn_after_copy(self.markers.format).await;
         close(client).await;
         printed?;

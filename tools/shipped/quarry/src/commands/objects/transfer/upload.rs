@@ -52,6 +52,7 @@ impl Transfers {
                     }
                     // The markers that name the old object must go before it is replaced.
                     self.markers.release(step.job).await?;
+                    self.markers.note_overwrite(step.job, &stat);
                     // The origin keeps a replaced marker until the new one is uploaded, and must not lose its parts first.
                     let upload = self.requested.upload.unwrap_or_else(|| objects.policy().upload);
                     if upload != UploadMode::Auto && self.markers.has_surplus_parts(key) {
