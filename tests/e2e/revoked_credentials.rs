@@ -1,7 +1,7 @@
 //! Revoking TLS credentials as an operator does it. One cluster goes through all steps, up to a restore.
 
 use quarry_client::{Client, Cluster, Namespace, Options};
-use quarry_proto::{refusal::Refusal, v1};
+use quarry_proto::{refusal::Refusal, v1, v1::control_client::ControlClient};
 use quarry_tests::{
     Member, Signal, TestCluster, calls,
     cluster::{create_namespace, small},
@@ -33,6 +33,8 @@ async fn revoked_credentials_lose_their_connections_and_stay_refused() {
     Box::pin(operator.revoke_a_name_while_a_node_is_down()).await;
     Box::pin(operator.lock_out_neither_the_caller_nor_a_member()).await;
     Box::pin(operator.restart_and_restore()).await;
+    Box::pin(operator.restore_a_backup_that_lacks_the_revocations()).await;
+    Box::pin(operator.restore_without_data_nodes()).await;
 }
 
 struct Operator {
@@ -138,13 +140,53 @@ impl Operator {
         }
         self.restore("new-backup", "2").await;
         self.assert_refused("kept", &[META]).await;
+        self.cluster.wait_ready(TIMEOUT).await.unwrap();
+    }
+
+    /// Only the first data node has the last list, and only on its disk. That list also revokes a signing key.
+    async fn restore_a_backup_that_lacks_the_revocations(&mut self) {
+        self.issue("last", "last").await;
+        let file = self.cluster.member_dir(FIRST).join("data/revocations");
+        let saved = fs::read(&file).unwrap();
+        self.cluster.kill(SECOND, Signal::KILL).await.unwrap();
+        self.revoke("list", &["--name", "last", "4000"]).await;
+        let partly = self.admin(&["revocation", "apply", &self.path("list"), "--wait", "0s"]).await;
+        assert_eq!(partly.code, Some(6), "{partly:?}");
+        soon("the data node has saved the list", async || (fs::read(&file).ok()? != saved).then_some(())).await;
+        self.cluster.kill(FIRST, Signal::KILL).await.unwrap();
 
         self.restore("old-backup", "3").await;
-        let lacks = "meta node 1 lacks the newest revocation list";
-        assert!(self.admin(&["health"]).await.stdout.contains(lacks));
-        self.apply("list").await.expect_success();
+        self.assert_held("last").await;
+        for member in [SECOND, FIRST] {
+            self.cluster.restart(member).unwrap();
+        }
+        self.cluster.wait_ready(TIMEOUT).await.unwrap();
         self.assert_refused("kept", &self.cluster.members()).await;
-        assert!(!self.admin(&["health"]).await.stdout.contains(lacks));
+        self.assert_refused("last", &[META]).await;
+        assert_eq!(self.admin(&["certificate", "list"]).await.expect_success()["revocation_list"], 4);
+        create_namespace(&self.cluster.client().await, 2, None).await.put("key", "value").await.unwrap();
+    }
+
+    async fn restore_without_data_nodes(&mut self) {
+        for member in [FIRST, SECOND] {
+            self.cluster.kill(member, Signal::KILL).await.unwrap();
+        }
+        self.restore("old-backup", "4").await;
+        for node in ["101", "102"] {
+            self.assert_held("client.pem").await;
+            self.admin(&["node", "forget", node]).await.expect_success();
+        }
+        let namespace = create_namespace(&self.cluster.client().await, 1, None).await;
+        assert!(namespace.list("", None, 1).await.unwrap().entries.is_empty());
+    }
+
+    /// Asserts that the meta node's first reply to a listing is that it waits for a data node.
+    async fn assert_held(&self, file: &str) {
+        let (trust, address) = (self.trust(file), self.cluster.address(META));
+        let connection = soon("the meta node listens", async || calls::connect_as(&trust, &address).await.ok()).await;
+        let reply = calls::reply(ControlClient::new(connection).list(v1::ListRequest::default())).await;
+        let refusal = calls::refusal(reply);
+        assert!(matches!(&refusal, Refusal::NotReady(it) if it.why.contains("waits for a data node")), "{refusal}");
     }
 
     async fn restore(&mut self, backup: &str, generation: &str) {
@@ -155,7 +197,6 @@ impl Operator {
         let options = ["--dir", &dir, "--node", "1", "--plan", &plan, "--generation", generation, "-o", "json"];
         tools::run("raft-admin", &[&["snapshot", "restore", &backup], &options[..]].concat()).await.expect_success();
         self.cluster.restart(META).unwrap();
-        self.cluster.wait_ready(TIMEOUT).await.unwrap();
     }
 
     /// Asserts that the first reply of each member is a refusal.

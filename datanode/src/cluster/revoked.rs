@@ -1,56 +1,82 @@
-//! The file `revoked`, which keeps the serials of revoked credentials across restarts.
+//! The files `revoked` and `revocations`, which keep revocations across restarts.
 //!
 //! ```text
-//! file = magic "QRYR" ‖ version u32 ‖ serial u64 … ‖ CRC-32C
+//! revoked     = magic "QRYR" ‖ version u32 ‖ serial u64 … ‖ CRC-32C
+//! revocations = magic "QRYL" ‖ version u32 ‖ Signed<Revocations>
 //! ```
 //!
-//! A node accepts connections before its first heartbeat, and the meta nodes may be away for long. Without the file, a
-//! revoked client could read the journal meanwhile.
+//! `revoked` has the serials of credentials from all lists that the node has seen. A node accepts connections before its
+//! first heartbeat, and the meta nodes may be away for long. Without the file, a revoked client could read the journal
+//! meanwhile.
+//!
+//! `revocations` has the newest list, which the node offers to the directory when it registers. It needs the root's
+//! signature for that: otherwise one data node could lock out everyone.
 
-use crate::folder::disk;
+use crate::{cluster::view::NodeView, folder::disk};
 use quarry_trust::Trust;
-use quarry_wire::ids::CertificateSerial;
+use quarry_wire::{ids::CertificateSerial, signed::Signed};
 use std::{
-    io,
     path::{Path, PathBuf},
+    sync::Arc,
     time::Duration,
 };
 use tokio::{task::spawn_blocking, time::sleep};
 
-const FILE: &str = "revoked";
-/// The magic and version 1.
-const HEAD: &[u8; 8] = b"QRYR\x01\0\0\0";
+const SERIALS_FILE: &str = "revoked";
+const LIST_FILE: &str = "revocations";
+/// The magics, each with version 1.
+const SERIALS_HEAD: &[u8; 8] = b"QRYR\x01\0\0\0";
+const LIST_HEAD: &[u8; 8] = b"QRYL\x01\0\0\0";
 const RETRY: Duration = Duration::from_secs(5);
 
-/// Makes `trust` refuse the credentials that the file lists. Blocks. An unusable file does not stop the node, because
-/// the first heartbeat brings the list again.
-pub(crate) fn load(data_dir: &Path, trust: &Trust) {
-    let problem = match disk::read(&data_dir.join(FILE)).map(|file| file.map(|bytes| decode(&bytes))) {
-        Ok(None) => return,
-        Ok(Some(Some(serials))) => return trust.revoke(serials),
-        Ok(Some(None)) => format!("the file `{FILE}` is damaged"),
-        Err(error) => error.to_string(),
-    };
-    tracing::warn!(problem, "revoked credentials are unknown until a meta node replies");
+/// Makes `trust` and `view` refuse what the files list. Blocks.
+pub(crate) fn load(data_dir: &Path, trust: &Trust, view: &NodeView) {
+    load_file(&data_dir.join(SERIALS_FILE), |bytes| decode(bytes).map(|serials| trust.revoke(serials)));
+    load_file(&data_dir.join(LIST_FILE), |bytes| {
+        view.resume_revocations(&Signed::decode(bytes.strip_prefix(LIST_HEAD)?).ok()?).ok()
+    });
 }
 
-/// Rewrites the file whenever more credentials are revoked, until cancelled.
-pub(crate) async fn keep_saved(data_dir: PathBuf, trust: Trust) {
+/// `apply` returns `None` for damage. An unusable file does not stop the node, because the first heartbeat brings the
+/// list again.
+fn load_file(path: &Path, apply: impl FnOnce(&[u8]) -> Option<()>) {
+    let problem = match disk::read(path).map(|file| file.map(|bytes| apply(&bytes))) {
+        Ok(None | Some(Some(()))) => return,
+        Ok(Some(None)) => format!("the file {} is damaged", path.display()),
+        Err(error) => error.to_string(),
+    };
+    tracing::warn!(problem, "revocations may be unknown until a meta node replies");
+}
+
+/// Rewrites each file whenever its contents change, until cancelled.
+pub(crate) async fn keep_saved(data_dir: PathBuf, trust: Trust, view: Arc<NodeView>) {
     loop {
-        trust.more_revoked().await;
-        while let Err(error) = save(data_dir.join(FILE), encode(&trust.revoked())).await {
-            tracing::warn!(%error, "the revoked credentials are not saved yet");
-            sleep(RETRY).await;
+        tokio::select! {
+            () = trust.more_revoked() => save(&data_dir.join(SERIALS_FILE), &encode(&trust.revoked())).await,
+            () = view.revocations_changed() => {
+                let list = view.revocations().expect("a list has arrived").encode();
+                save(&data_dir.join(LIST_FILE), &[LIST_HEAD.as_slice(), &list].concat()).await;
+            }
         }
     }
 }
 
-async fn save(path: PathBuf, bytes: Vec<u8>) -> io::Result<()> {
-    spawn_blocking(move || disk::replace(&path, &bytes)).await?.map_err(io::Error::other)
+/// Retries until the file is written.
+async fn save(path: &Path, bytes: &[u8]) {
+    loop {
+        let (path, bytes) = (path.to_owned(), bytes.to_vec());
+        let error = match spawn_blocking(move || disk::replace(&path, &bytes)).await {
+            Ok(Ok(())) => return,
+            Ok(Err(error)) => error.to_string(),
+            Err(error) => error.to_string(),
+        };
+        tracing::warn!(error, "the revocations are not saved yet");
+        sleep(RETRY).await;
+    }
 }
 
 fn encode(serials: &[CertificateSerial]) -> Vec<u8> {
-    let mut bytes = HEAD.to_vec();
+    let mut bytes = SERIALS_HEAD.to_vec();
     bytes.extend(serials.iter().flat_map(|serial| serial.0.to_le_bytes()));
     bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
     bytes
@@ -61,7 +87,7 @@ fn decode(bytes: &[u8]) -> Option<Vec<CertificateSerial>> {
     if crc32c::crc32c(covered) != u32::from_le_bytes(*crc) {
         return None;
     }
-    let body = covered.strip_prefix(HEAD)?;
+    let body = covered.strip_prefix(SERIALS_HEAD)?;
     Some(body.as_chunks().0.iter().map(|serial| CertificateSerial(u64::from_le_bytes(*serial))).collect())
 }
 

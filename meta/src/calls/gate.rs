@@ -1,7 +1,8 @@
 //! Admits calls, assigns their deadlines and tracks them for shutdown.
 //!
 //! Every gRPC handler passes the gate. It is *closed* at shutdown. It is *fenced*, which has nothing to do with lanes,
-//! once this node learns that the cluster has begun a newer generation without it.
+//! once this node learns that the cluster has begun a newer generation without it. It is *held* while a restored
+//! cluster may lack revocations, and then admits only the calls that nodes and operators need to end that state.
 
 use crate::calls::refusals;
 use quarry_proto::refusal::Refusal;
@@ -16,10 +17,15 @@ use tokio::time::Instant;
 use tokio_util::task::{TaskTracker, task_tracker::TaskTrackerToken};
 use tonic::{Request, Response, Status};
 
+/// Why a held gate refuses a call.
+const HELD: &str = "the restored cluster waits for a data node, which knows the newest revocations: start one, or \
+                    remove those that are lost with raft-admin node forget";
+
 /// Admits calls until shutdown and tracks those in progress.
 pub(crate) struct Gate {
     default_timeout: Duration,
     closed: AtomicBool,
+    is_held: AtomicBool,
     /// Why this node refuses every call but `Status`.
     fenced: OnceLock<String>,
     calls: TaskTracker,
@@ -27,7 +33,8 @@ pub(crate) struct Gate {
 
 impl Gate {
     pub(crate) fn new(default_timeout: Duration) -> Self {
-        Self { default_timeout, closed: AtomicBool::new(false), fenced: OnceLock::new(), calls: TaskTracker::new() }
+        let (closed, is_held) = Default::default();
+        Self { default_timeout, closed, is_held, fenced: OnceLock::new(), calls: TaskTracker::new() }
     }
 
     /// The deadline of a call: from its `grpc-timeout` header, or the default.
@@ -40,13 +47,36 @@ impl Gate {
         self.fenced.get_or_init(|| reason);
     }
 
-    /// Runs a call unless the gate is closed or fenced.
+    /// Begins or ends the hold.
+    pub(crate) fn hold(&self, is_held: bool) {
+        match (self.is_held.swap(is_held, Ordering::SeqCst), is_held) {
+            (false, true) => tracing::info!("holding the calls of clients until a data node has registered"),
+            (true, false) => tracing::info!("serving the calls of clients"),
+            (false, false) | (true, true) => {}
+        }
+    }
+
+    /// Runs a call unless the gate is closed, fenced or held.
     pub(crate) async fn call<T>(&self, work: impl Future<Output = Result<T, Refusal>>) -> Result<Response<T>, Status> {
-        let _token = self.enter()?;
-        if let Some(reason) = self.fenced.get() {
-            return Err(refusals::not_ready(reason, refusals::RETRY).into());
+        let _token = self.enter_unfenced()?;
+        if self.is_held.load(Ordering::SeqCst) {
+            return Err(refusals::not_ready(HELD, refusals::RETRY).into());
         }
         Ok(Response::new(work.await?))
+    }
+
+    /// Like [`Self::call`], but also while the gate is held.
+    pub(crate) async fn call_unheld<T>(
+        &self,
+        work: impl Future<Output = Result<T, Refusal>>,
+    ) -> Result<Response<T>, Status> {
+        let _token = self.enter_unfenced()?;
+        Ok(Response::new(work.await?))
+    }
+
+    fn enter_unfenced(&self) -> Result<TaskTrackerToken, Refusal> {
+        let token = self.enter()?;
+        self.fenced.get().map_or(Ok(token), |reason| Err(refusals::not_ready(reason, refusals::RETRY)))
     }
 
     /// Admits a call, which counts as in progress until the token is dropped.

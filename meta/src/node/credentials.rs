@@ -4,7 +4,7 @@
 //! only starts and ends the drain; `leadership.rs` transfers the leaderships. A drain that an operator started earlier
 //! stays after the renewal.
 
-use crate::{config::MetaConfig, members::leadership::Leaderships, replica::hosted::Hosted};
+use crate::{calls::gate::Gate, config::MetaConfig, members::leadership::Leaderships, replica::hosted::Hosted};
 use quarry_meta_state::Directory;
 use quarry_trust::Trust;
 use std::{sync::Arc, time::Duration};
@@ -15,17 +15,27 @@ const PERIOD: Duration = Duration::from_secs(1);
 
 /// Passes the revocation list of the local replica to `trust`: before it returns, so that the listener starts with it,
 /// and then for as long as the future runs.
-pub(crate) fn follow_revocations(directory: Arc<Hosted<Directory>>, trust: Trust) -> impl Future<Output = ()> {
+///
+/// After a restore, the list may be outdated until a data node has registered. `gate` is held so long, and opens only
+/// after `trust` has that node's list.
+pub(crate) fn follow_revocations(
+    directory: Arc<Hosted<Directory>>,
+    trust: Trust,
+    gate: Arc<Gate>,
+) -> impl Future<Output = ()> {
+    let has_tls = trust.identity().is_some();
     let mut changes = directory.watch();
     let mut passed = None;
     let mut pass_on = move || {
-        let list = directory.read(|state| {
-            state.revocations().map(|list| &list.statement).filter(|list| Some(list.number) != passed).cloned()
+        let (list, may_be_outdated) = directory.read(|state| {
+            let list = state.revocations().map(|list| &list.statement);
+            (list.filter(|list| Some(list.number) != passed).cloned(), !state.awaited_data_nodes().is_empty())
         });
         if let Some(list) = list {
             passed = Some(list.number);
             trust.revoke(list.serials);
         }
+        gate.hold(has_tls && may_be_outdated);
     };
     pass_on();
     async move {

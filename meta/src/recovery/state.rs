@@ -88,6 +88,7 @@ impl ClusterState {
         let directory = &mut self.directory.0;
         directory.apply(directory.log_time(), DirectoryCommand::ENTER_BASELINE);
         apply(directory, DirectoryCommand::RaiseGeneration { generation })?;
+        directory.await_data_nodes();
         // Collect these first, because the list may revoke their certificates.
         let is_dropped = |node: &NodeId| !retained.contains(node) && directory.regions_of(*node).next().is_none();
         let dropped: Vec<NodeId> = directory.metas().map(|meta| meta.id).filter(is_dropped).collect();

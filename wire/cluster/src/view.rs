@@ -20,6 +20,8 @@ use std::{
 pub struct ClusterView {
     keyring: Keyring,
     trust: Trust,
+    /// The keyring's newest list, with its signature.
+    revocations: Option<Signed<Revocations>>,
     seen: Option<FeedNumber>,
     data_nodes: BTreeMap<NodeId, String>,
     retired: BTreeSet<NodeId>,
@@ -28,7 +30,7 @@ pub struct ClusterView {
 impl ClusterView {
     /// A view that knows no node yet. It passes revocations on to `trust`, which refuses the revoked credentials.
     pub fn new(keyring: Keyring, trust: Trust) -> Self {
-        Self { keyring, trust, seen: None, data_nodes: BTreeMap::new(), retired: BTreeSet::new() }
+        Self { keyring, trust, revocations: None, seen: None, data_nodes: BTreeMap::new(), retired: BTreeSet::new() }
     }
 
     /// The keyring that verifies signed statements.
@@ -42,6 +44,11 @@ impl ClusterView {
     /// As [`Keyring::admit`].
     pub fn admit(&mut self, certificate: &Signed<Certificate>) -> Result<(), TrustError> {
         self.keyring.admit(certificate)
+    }
+
+    /// The newest revocation list.
+    pub fn revocations(&self) -> Option<&Signed<Revocations>> {
+        self.revocations.as_ref()
     }
 
     /// The newest applied feed number.
@@ -113,8 +120,15 @@ impl ClusterView {
         }
     }
 
-    fn revoke(&mut self, list: &Signed<Revocations>) -> Result<(), TrustError> {
+    /// Refuses the keys and credentials of `list` from now on.
+    ///
+    /// # Errors
+    /// As [`Keyring::revoke`].
+    pub fn revoke(&mut self, list: &Signed<Revocations>) -> Result<(), TrustError> {
         let result = self.keyring.revoke(list);
+        if result.is_ok() {
+            self.revocations = Some(list.clone());
+        }
         // The keyring takes the serials of every list that the root signed, even of an outdated one, and of no other.
         self.trust.revoke(list.statement.serials.iter().copied().filter(|serial| self.keyring.is_revoked(*serial)));
         result

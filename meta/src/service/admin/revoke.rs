@@ -8,7 +8,7 @@ use crate::{
 };
 use quarry_meta_state::directory::{DirectoryCommand, DirectoryOutcome};
 use quarry_proto::{convert, refusal::Refusal, v1};
-use quarry_wire::{certificate::Revocations, signed::Signed};
+use quarry_wire::{certificate::Revocations, ids::FeedNumber, signed::Signed};
 use tokio::time::Instant;
 
 pub(crate) async fn apply(
@@ -21,16 +21,8 @@ pub(crate) async fn apply(
     groups.ensure_bootstrapped()?;
     let list: Signed<Revocations> = convert::signed(&request.list)?;
     let number = list.statement.number;
-    groups
-        .keyring()?
-        .verify(list.clone())
-        .map_err(|error| Refusal::Untrusted(v1::Untrusted { why: format!("revocation list {number}: {error}") }))?;
     let deadline = deadline.min(Instant::now() + config.call_deadline);
-    let feed = match groups.directory.propose_checked(DirectoryCommand::Revoke(list), deadline).await?.outcome {
-        DirectoryOutcome::Node(Ok(feed)) => feed,
-        DirectoryOutcome::Node(Err(refusal)) => return Err(node_refused(refusal)),
-        other => return Err(unexpected_outcome(&other)),
-    };
+    let feed = publish(groups, list, deadline).await?;
     // The list is in force: a slow purge must not turn the reply into a timeout.
     let purge_deadline = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
     for shard in groups.shards.iter() {
@@ -39,4 +31,22 @@ pub(crate) async fn apply(
         }
     }
     Ok(v1::ApplyRevocationsReply { number, feed: Some(feed.into()) })
+}
+
+/// Verifies `list`, and makes it the directory's. `deadline` must be at most the configured `call_deadline` away.
+pub(crate) async fn publish(
+    groups: &Groups,
+    list: Signed<Revocations>,
+    deadline: Instant,
+) -> Result<FeedNumber, Refusal> {
+    let number = list.statement.number;
+    groups
+        .keyring()?
+        .verify(list.clone())
+        .map_err(|error| Refusal::Untrusted(v1::Untrusted { why: format!("revocation list {number}: {error}") }))?;
+    match groups.directory.propose_checked(DirectoryCommand::Revoke(list), deadline).await?.outcome {
+        DirectoryOutcome::Node(Ok(feed)) => Ok(feed),
+        DirectoryOutcome::Node(Err(refusal)) => Err(node_refused(refusal)),
+        other => Err(unexpected_outcome(&other)),
+    }
 }

@@ -54,7 +54,7 @@ impl Control for ControlService {
     async fn describe(&self, request: Request<v1::DescribeRequest>) -> Result<Response<v1::DescribeReply>, Status> {
         let deadline = self.gate.deadline(&request);
         self.gate
-            .call(async {
+            .call_unheld(async {
                 if is_majority_demanded(request.metadata()) {
                     self.groups.ensure_bootstrapped()?;
                     self.groups.directory.read_linearized(deadline, |_, _| ()).await?;

@@ -158,6 +158,6 @@ impl Objects for ObjectsService {
         let origin_warnings =
             [pairs, stalled_keys(&self.groups), self.origins.store_warnings(), stalled_deletes(&self.groups)].concat();
         let reply = |shards| v1::ObjectsStatusReply { shards, origin_problems, origin_warnings };
-        Ok(self.gate.call(shards).await?.map(reply))
+        Ok(self.gate.call_unheld(shards).await?.map(reply))
     }
 }

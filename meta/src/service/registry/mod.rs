@@ -3,6 +3,7 @@
 //! | module | responsibility |
 //! | --- | --- |
 //! | `server` | the entry point of each call, and the registration of regions |
+//! | `roll_call` | the revocation lists that data nodes bring back after a restore |
 //! | `heartbeat` | heartbeats |
 //! | `stops` | the drain of a node that stops |
 //! | `damage` | reports of damaged copies |
@@ -11,6 +12,7 @@
 pub(crate) mod damage;
 mod heartbeat;
 pub(crate) mod re_sign;
+mod roll_call;
 mod server;
 mod stops;
 
