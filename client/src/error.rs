@@ -114,6 +114,17 @@ pub enum NamespaceError {
         /// The name.
         name: String,
     },
+    /// The [default origin](crate::ObjectsSpec::default_origin) has objects.
+    #[error(
+        "the default origin {origin} has objects, which may be those of an earlier namespace: to attach them, name \
+         that origin (quarry namespace create {name} --origin {origin}); to start empty, name another"
+    )]
+    OriginNotEmpty {
+        /// The namespace's name.
+        name: String,
+        /// The origin's URL.
+        origin: String,
+    },
     /// The specification is invalid.
     #[error("{} must be {expected}, found {found}", documented_name(field))]
     Invalid {

@@ -22,6 +22,8 @@ use tokio::time::{Instant, timeout};
 
 const STEP_TIMEOUT: Duration = Duration::from_secs(15);
 const REQUEST_TTL_MS: u64 = 60_000;
+/// The names per request in the search for an object.
+const SEARCH_PAGE: u32 = 100;
 const PROBE: &[u8] = b"Quarry wrote this object to check its origin. It can be deleted.\n";
 
 /// The outcome of one step of [`check`].
@@ -72,6 +74,23 @@ pub async fn check(origin: &dyn Origin, read_only: bool) -> Vec<Step> {
         let _ = timeout(STEP_TIMEOUT, origin.abort(upload)).await;
     }
     steps.0
+}
+
+/// Whether the origin has an object that Quarry can read. Its own files and the stubs of folders do not count.
+///
+/// # Errors
+/// The failure of a listing.
+pub async fn has_objects(origin: &dyn Origin) -> Result<bool, OriginError> {
+    let mut resume = None;
+    loop {
+        let request = ListRequest { prefix: "", after: "", resume: resume.as_deref(), limit: SEARCH_PAGE };
+        let page = origin.list(request).await?;
+        // A page may be empty although keys follow.
+        if !page.entries.is_empty() || page.resume.is_none() {
+            return Ok(!page.entries.is_empty());
+        }
+        resume = page.resume;
+    }
 }
 
 async fn within_timeout<T>(work: impl Future<Output = Result<T, OriginError>>) -> Result<T, OriginError> {

@@ -15,7 +15,7 @@ mod s3;
 mod settings;
 
 pub use api::*;
-pub use check::{Step, check};
+pub use check::{Step, check, has_objects};
 pub use folder::identity::{Expected, FolderReport};
 pub use settings::Settings;
 

@@ -704,7 +704,7 @@ async fn mutated_origin_requests_neither_replace_nor_delete_an_object() {
     let list =
         v1::ListOriginRequest { namespace, prefix: key.clone(), after: "a".into(), limit: 9, resume: "a".into() };
     send_with_mutants(node, "/quarry.v1.Origins/ListOrigin", &list, seed).await;
-    let check = v1::CheckOriginRequest { origin: "folder://o".to_owned(), read_only: true };
+    let check = v1::CheckOriginRequest { origin: "folder://o".to_owned(), read_only: true, find_object: true };
     send_with_mutants(node, "/quarry.v1.Origins/CheckOrigin", &check, seed).await;
     let create_once = v1::CheckCreateOnceRequest { origin: "folder://o".to_owned() };
     send_with_mutants(node, "/quarry.v1.Origins/CheckCreateOnce", &create_once, seed).await;

@@ -32,9 +32,9 @@ impl Client {
     /// Creates a namespace of objects. If it has an origin, a data node must be able to list that origin.
     ///
     /// # Errors
-    /// Inside [`ObjectError::Namespace`], [`NamespaceError::Exists`] if the name is taken, and
-    /// [`NamespaceError::Invalid`] if the origin overlaps that of another namespace; [`ObjectError::Origin`] if the
-    /// check fails; [`ObjectError::InvalidOption`].
+    /// Inside [`ObjectError::Namespace`], [`NamespaceError::Exists`] if the name is taken,
+    /// [`NamespaceError::Invalid`] if the origin overlaps that of another namespace, and
+    /// [`NamespaceError::OriginNotEmpty`]; [`ObjectError::Origin`] if the check fails; [`ObjectError::InvalidOption`].
     pub async fn create_objects(&self, spec: ObjectsSpec) -> Result<Objects, ObjectError> {
         calls::call(&self.shared().session, "create_objects", Box::pin(self.send_create_objects(spec))).await
     }
@@ -45,23 +45,27 @@ impl Client {
         let policy = spec.check()?;
         let session = &shared.session;
         let control = &shared.session.control;
-        let is_taken = || control.view().read().namespace(&spec.namespace.name).is_some();
-        if is_taken() {
-            // Another client may have deleted it.
-            control.describe_confirmed(session.deadline()?).await?;
-            if is_taken() {
-                return Err(NamespaceError::Exists { name: spec.namespace.name }.into());
-            }
+        let name = &spec.namespace.name;
+        // Another client may have deleted it.
+        if control.view().read().namespace(name).is_some() {
+            check_name_is_free(shared, name).await?;
         }
         if let Some(origin) = &policy.origin {
             let deadline = session.deadline()?;
+            let find_object = spec.is_origin_default;
+            let request = &v1::CheckOriginRequest { origin: origin.to_string(), read_only: true, find_object };
             let attempt = |node| async move {
-                let steps = check(shared, node, origin, true, deadline).await?;
-                let failure = steps.into_iter().next().and_then(|list| list.failure);
-                failure.map_or(Ok(()), |failure| Err(Miss::Origin(failure)))
+                let reply = check(shared, node, request, deadline).await?;
+                let failure = reply.steps.into_iter().next().and_then(|list| list.failure);
+                failure.map_or(Ok(reply.has_objects), |failure| Err(Miss::Origin(failure)))
             };
             // Random bits choose the data node that is asked first.
-            ask(shared, session.options.entropy.bits(), deadline, attempt).await?;
+            let has_objects = ask(shared, session.options.entropy.bits(), deadline, attempt).await?;
+            if has_objects {
+                // Another client may have just created the namespace, and uploaded them.
+                check_name_is_free(shared, name).await?;
+                return Err(NamespaceError::OriginNotEmpty { name: name.clone(), origin: origin.to_string() }.into());
+            }
         }
         let deadline = session.deadline()?;
         let make = |request| v1::CreateObjectNamespaceRequest {
@@ -126,9 +130,10 @@ impl Client {
             let deadline = session.deadline()?;
             session.control.describe(deadline).await?;
             let nodes = session.control.view().read().live_nodes();
+            let request = &v1::CheckOriginRequest { origin: origin.to_string(), read_only, find_object: false };
             let checks = nodes.into_iter().map(|node| async move {
-                let (steps, error) = match check(shared, node, origin, read_only, deadline).await {
-                    Ok(steps) => (steps.into_iter().map(decode_step).collect(), None),
+                let (steps, error) = match check(shared, node, request, deadline).await {
+                    Ok(reply) => (reply.steps.into_iter().map(decode_step).collect(), None),
                     Err(fault) => (Vec::new(), Some(fault.into_error(&node.to_string()))),
                 };
                 OriginCheck { node, steps, error }
@@ -138,6 +143,16 @@ impl Client {
         };
         calls::call(session, "check_origin", Box::pin(work)).await
     }
+}
+
+/// Fails if the directory has a namespace of this name now.
+async fn check_name_is_free(shared: &Shared, name: &str) -> Result<(), ObjectError> {
+    let control = &shared.session.control;
+    control.describe_confirmed(shared.session.deadline()?).await?;
+    if control.view().read().namespace(name).is_some() {
+        return Err(NamespaceError::Exists { name: name.to_owned() }.into());
+    }
+    Ok(())
 }
 
 /// Caches the policies of all namespaces in the view.
@@ -177,12 +192,10 @@ async fn fetch_policies(shared: &Shared, deadline: Instant) -> Result<(), CallEr
 async fn check(
     shared: &Shared,
     node: NodeId,
-    origin: &OriginUrl,
-    read_only: bool,
+    request: &v1::CheckOriginRequest,
     deadline: Instant,
-) -> Result<Vec<v1::check_origin_reply::Step>, Fault> {
-    let request = v1::CheckOriginRequest { origin: origin.to_string(), read_only };
-    Ok(shared.session.control.try_node(node, rpc::check_origin(&request), deadline).await?.steps)
+) -> Result<v1::CheckOriginReply, Fault> {
+    shared.session.control.try_node(node, rpc::check_origin(request), deadline).await
 }
 
 fn decode_step(step: v1::check_origin_reply::Step) -> OriginStep {

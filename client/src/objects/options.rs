@@ -23,6 +23,8 @@ use std::{
 pub struct ObjectsSpec {
     pub(crate) namespace: NamespaceSpec,
     policy: ObjectPolicy,
+    /// Whether the origin is a default, which must have no objects.
+    pub(crate) is_origin_default: bool,
     upload: Option<UploadMode>,
     pub(crate) overwrite: bool,
 }
@@ -33,6 +35,7 @@ impl ObjectsSpec {
         Self {
             namespace: NamespaceSpec::durable(name),
             policy: ObjectPolicy::new(None),
+            is_origin_default: false,
             upload: None,
             overwrite: false,
         }
@@ -41,7 +44,14 @@ impl ObjectsSpec {
     /// Uploads objects to `origin`, and reads unknown keys from there.
     pub fn origin(mut self, origin: OriginUrl) -> Self {
         self.policy.origin = Some(origin);
+        self.is_origin_default = false;
         self
+    }
+
+    /// Like [`Self::origin`], for a URL that the program derives from the namespace's name. The creation fails if it has
+    /// objects, because they may belong to an earlier namespace of that name.
+    pub fn default_origin(self, origin: OriginUrl) -> Self {
+        Self { is_origin_default: true, ..self.origin(origin) }
     }
 
     /// Keeps this many copies of each page by default, 1 to 3.

@@ -79,7 +79,15 @@ pub(crate) async fn check(
     let url = objects::origin(&request.origin)?;
     let started = Instant::now();
     let failed = |name, error| vec![Step { name, result: Err(error), took: started.elapsed() }];
-    let steps = match namespaces.client_of(url, deadline).await {
+    let mut has_objects = false;
+    let opened = async {
+        let origin = namespaces.client_of(url, deadline).await?;
+        if request.find_object {
+            has_objects = send(Operation::List, deadline, quarry_origin::has_objects(&*origin)).await?;
+        }
+        Ok(origin)
+    };
+    let steps = match opened.await {
         Ok(origin) => {
             // The task survives the call, so that it removes the object that it writes.
             let task =
@@ -95,7 +103,7 @@ pub(crate) async fn check(
         failure: step.result.err().map(failure::message),
         took_ms: millis(step.took),
     });
-    Ok(v1::CheckOriginReply { steps: steps.collect() })
+    Ok(v1::CheckOriginReply { steps: steps.collect(), has_objects })
 }
 
 /// Begins a multipart upload. If the request already has an upload ID, lists the parts that the origin has of it.

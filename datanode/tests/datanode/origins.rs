@@ -289,7 +289,7 @@ async fn a_listing_resumes_and_a_check_names_the_failed_step() {
     }
     assert_eq!(keys, ["a1", "a2", "a3"]);
 
-    let check = v1::CheckOriginRequest { origin: "folder://saved".to_owned(), read_only: false };
+    let check = v1::CheckOriginRequest { origin: "folder://saved".to_owned(), ..Default::default() };
     let steps = a.client().check_origin(call(check.clone())).await.unwrap().into_inner().steps;
     assert!(steps.len() > 1 && steps.iter().all(|step| step.failure.is_none()), "{steps:?}");
     rig.origins.folder = None;

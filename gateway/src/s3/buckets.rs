@@ -109,7 +109,7 @@ pub(super) async fn create(
     let copies = number(&request.headers, "x-quarry-copies")?.unwrap_or(store.bucket_copies);
     let mut spec = ObjectsSpec::new(name).copies(copies).overwrite(options::overwrite(&request.headers)?);
     if let Some(origin) = store.origin_of(name).map_err(invalid)? {
-        spec = spec.origin(origin);
+        spec = spec.default_origin(origin);
     }
     match store.client.create_objects(spec).await {
         Ok(_) => Ok(created(name)),

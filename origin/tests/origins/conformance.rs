@@ -374,6 +374,12 @@ async fn the_check_passes_and_leaves_no_object(store: &Store) {
     assert!(list(origin, "", "", 10).await.is_empty());
     assert_eq!(store.get("check/.quarry/probe"), None);
     assert_eq!(quarry_origin::check(origin, true).await.len(), 1);
+
+    let used = &*store.open("used");
+    store.put("used/.quarry/own", b"bytes");
+    assert_eq!(quarry_origin::has_objects(used).await, Ok(false));
+    store.put("used/run/key", b"bytes");
+    assert_eq!(quarry_origin::has_objects(used).await, Ok(true));
 }
 
 async fn a_delete_in_a_versioned_bucket_leaves_a_marker_over_our_version_only(emulator: &mut Emulator) {

@@ -83,7 +83,8 @@ class Client(_Base):
 
         Settings:
             origin: `s3://BUCKET`, `az://ACCOUNT/CONTAINER` or `folder://NAME`, each with an optional `/PREFIX`; `None`
-                for no origin. By default the folder with the namespace's name.
+                for no origin. By default the folder with the namespace's name. If that has objects, the call raises
+                `InvalidArgumentError`; name the folder to attach them.
             copies, min_copies, quota_bytes: as in `create_namespace`.
             upload, ttl: for each `Objects.put` that omits them; by default "auto" with an origin, and no TTL.
             upload_rate: the limit of the bytes per second that one node uploads; by default none.

@@ -47,10 +47,11 @@ class _File(Protocol):
 def create_objects(
     client: _native.Client, name: str, options: ObjectsOptions, exist_ok: bool, timeout: float | None
 ) -> Steps[_native.Objects]:
+    is_origin_default = "origin" not in options
     # The error for an invalid name should be about the name, not about the origin that is derived from it.
     options.setdefault("origin", f"folder://{name}" if re.fullmatch(r"[\w.-]{1,64}", name, re.ASCII) else "folder://_")
     try:
-        return (yield from step(client.create_objects(Spec(name, **options), timeout)))
+        return (yield from step(client.create_objects(Spec(name, is_origin_default, **options), timeout)))
     except AlreadyExistsError:
         if not exist_ok:
             raise

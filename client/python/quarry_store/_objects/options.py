@@ -70,6 +70,7 @@ class Spec:
     """The settings of a new namespace, in the form that the native client reads."""
 
     name: str
+    is_origin_default: bool
     origin: str | None = None
     copies: int = 2
     min_copies: int | None = None

@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 pub(crate) struct Spec {
     name: String,
     origin: Option<String>,
+    is_origin_default: bool,
     copies: i128,
     min_copies: Option<i128>,
     quota_bytes: Option<i128>,
@@ -30,7 +31,8 @@ impl TryFrom<Spec> for ObjectsSpec {
     fn try_from(from: Spec) -> Result<Self, Exception> {
         let mut spec = Self::new(from.name).copies(number("copies", from.copies)?).overwrite(from.overwrite);
         if let Some(origin) = from.origin {
-            spec = spec.origin(origin.parse().map_err(Exception::invalid)?);
+            let origin = origin.parse().map_err(Exception::invalid)?;
+            spec = if from.is_origin_default { spec.default_origin(origin) } else { spec.origin(origin) };
         }
         if let Some(copies) = from.min_copies {
             spec = spec.min_copies(number("min_copies", copies)?);

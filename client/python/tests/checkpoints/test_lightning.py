@@ -70,7 +70,7 @@ def test_the_default_rotation_resumes_on_a_new_cluster_at_most_one_save_behind(t
 
     with quarry_store.up() as new, new.connect(timeout=60) as client, Group(1, joined=False) as group:
         shutil.copytree(tmp_path / "origin", new.origin_folder / "runs")
-        client.create_objects("runs")
+        client.create_objects("runs", origin="folder://runs")
         [(computed, found)] = group.run(train, new.file, saved + 2, True)
         [(_, expected)] = group.run(train, new.file, saved + 2, False)
     assert computed <= 3

@@ -49,7 +49,7 @@ from support import MIB, eventually, payload
 NEVER = {"x-quarry-upload": "never"}
 
 
-def test_a_bucket_is_a_namespace_of_objects(s3: Any, bucket: str, client: Client) -> None:
+def test_a_bucket_is_a_namespace_of_objects(s3: Any, bucket: str, client: Client, cluster: LocalCluster) -> None:
     values = client.create_namespace(uuid.uuid4().hex).name
     listed = [entry["Name"] for entry in s3.list_buckets()["Buckets"]]
     assert (bucket in listed, values in listed) == (True, False)
@@ -65,6 +65,13 @@ def test_a_bucket_is_a_namespace_of_objects(s3: Any, bucket: str, client: Client
     s3.delete_bucket(Bucket=bucket)
     with refused("404"):
         s3.head_bucket(Bucket=bucket)
+    s3.create_bucket(Bucket=bucket)
+    (cluster.origin_folder / bucket).mkdir(exist_ok=True)
+    (cluster.origin_folder / bucket / "key").write_bytes(b"of the earlier team")
+    s3.create_bucket(Bucket=bucket)
+    client.delete_namespace(bucket)
+    with refused("OriginNotEmpty"):
+        s3.create_bucket(Bucket=bucket)
 
 
 def test_a_bucket_is_created_again_only_without_options(s3: Any, gateway: LocalGateway, bucket: str) -> None:

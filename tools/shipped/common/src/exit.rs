@@ -342,6 +342,7 @@ impl From<NamespaceError> for Failure {
             NamespaceError::NotUploaded { .. } => Self::new(Code::Conflict, error).hint(NOT_UPLOADED_HINT),
             NamespaceError::Pending { .. } => Self::new(Code::Unavailable, error).hint(PURGE_HINT),
             NamespaceError::Call(call) => by_call(call, &error),
+            // `OriginNotEmpty` is no conflict: scripts take that code for a namespace that exists.
             _ => Self::error(error),
         }
     }

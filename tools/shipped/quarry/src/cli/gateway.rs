@@ -35,7 +35,7 @@ pub(crate) struct GatewayArgs {
     /// Also serve virtual-host addresses, BUCKET.NAME; may be repeated.
     #[arg(long = "domain", value_name = "NAME")]
     pub(crate) domains: Vec<String>,
-    /// Give each new bucket the origin URL/BUCKET. Without this flag it has none.
+    /// Give each new bucket the origin URL/BUCKET, which must be empty. Without this flag it has none.
     #[arg(long, value_name = "URL")]
     pub(crate) bucket_origin: Option<String>,
     /// Copies of a new bucket.

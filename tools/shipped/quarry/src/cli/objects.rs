@@ -49,7 +49,8 @@ impl From<UploadArg> for UploadMode {
 #[derive(Args, PartialEq, Eq, Debug, Default)]
 pub(crate) struct PolicyArgs {
     // Not parsed here: clap's errors repeat the text, which may hold a secret.
-    /// Objects: s3://BUCKET, az://ACCOUNT/CONTAINER or folder://NAME, with an optional /PREFIX [default: folder://NAME]
+    /// Objects: s3://BUCKET, az://ACCOUNT/CONTAINER or folder://NAME, with an optional /PREFIX [default: folder://NAME,
+    /// if it is empty]
     #[arg(long, value_name = "URL|none")]
     pub(crate) origin: Option<String>,
     /// Objects: when they are uploaded [default: auto; never without an origin]

@@ -177,7 +177,11 @@ async fn a_namespace_is_changed_cleared_and_deleted_only_with_consent_and_its_or
     assert_eq!(saved.rows("namespace clear saved --yes --drop-unuploaded", 0)[0]["dropped"], 2);
     saved.run("stat manual", 3);
     saved.run("namespace delete saved --yes", 0);
-    saved.run("namespace create saved --class objects --copies 1", 0);
+    let create = "namespace create saved --class objects --copies 1";
+    // The chart's job takes exit code 4 for a namespace that exists.
+    saved.refuses(create, 1, "--origin folder://saved");
+    saved.run(&format!("{create} --origin folder://saved"), 0);
+    saved.refuses(create, 4, "exists already");
     assert_eq!(saved.run("cat uploaded", 0).stdout, b"bytes");
 }
 

@@ -162,17 +162,17 @@ fn set<B, T>(builder: B, value: Option<T>, setter: fn(B, T) -> B) -> B {
     }
 }
 
-/// Describes a new namespace of objects. Without `--origin`, its origin is a folder with the namespace's name.
+/// Describes a new namespace of objects. Without `--origin`, its origin is an empty folder with the namespace's name.
 fn objects_spec(base: &NamespaceSpec, policy: &PolicyArgs) -> Result<ObjectsSpec, Failure> {
-    let origin = match policy.origin.as_deref() {
-        Some(url) if url.trim().eq_ignore_ascii_case("none") => None,
-        Some(url) => Some(parse_origin(url)?),
-        None => Some(format!("folder://{}", base.name).parse().map_err(|_| {
+    let spec = ObjectsSpec::new(&base.name).copies(base.copies);
+    let spec = match policy.origin.as_deref() {
+        Some(url) if url.trim().eq_ignore_ascii_case("none") => spec,
+        Some(url) => spec.origin(parse_origin(url)?),
+        None => spec.default_origin(format!("folder://{}", base.name).parse().map_err(|_| {
             Failure::usage(format!("{:?} cannot name a namespace and its origin folder", base.name))
                 .hint("use ASCII letters, digits, '-', '_' and '.', and no dot at the end")
         })?),
     };
-    let spec = set(ObjectsSpec::new(&base.name).copies(base.copies), origin, ObjectsSpec::origin);
     let spec = set(spec, base.least, ObjectsSpec::min_copies);
     let spec = set(spec, base.quota_bytes, ObjectsSpec::quota_bytes);
     let spec = set(spec, policy.upload.map(Into::into), ObjectsSpec::upload);
