@@ -6,7 +6,13 @@ use crate::support::{
 };
 use quarry_client::{Namespace, NamespaceSpec, PutError, PutMode};
 use quarry_tests::{
-    Member, Seed, Signal, TestCluster, cluster::SHARD, rounds::rounds, seed::pattern, soon, strace::Strace,
+    Member, Seed, Signal, TestCluster,
+    cluster::{SHARD, fresh_name},
+    limited,
+    rounds::rounds,
+    seed::pattern,
+    soon,
+    strace::Strace,
     wait::TIMEOUT,
 };
 use std::{
@@ -186,8 +192,8 @@ async fn the_first_durable_namespace_survives_the_loss_of_the_leader() {
     assert_eq!(cluster.status(Member::Meta(1)).await.unwrap().durable, [], "the shard has no catalog");
     let client = cluster.patient_client().await;
     let leader = cluster.leader(SHARD, TIMEOUT).await.unwrap();
-    let spec = NamespaceSpec::durable("first");
-    let values = client.create_namespace(spec).await.unwrap();
+    let spec = NamespaceSpec::durable(fresh_name("first"));
+    let values = limited::create_namespace(&client, spec).await.unwrap();
     cluster.kill(leader, Signal::KILL).await.unwrap();
     put_all(&values, 0..4, 3_000).await;
     durable(&cluster, 2).await;

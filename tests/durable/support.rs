@@ -5,6 +5,7 @@ use quarry_proto::v1;
 use quarry_tests::{
     LocalSpec, Member, Signal, TestCluster, calls,
     cluster::{SHARD, fresh_name},
+    limited,
     seed::pattern,
     soon,
     wait::TIMEOUT,
@@ -56,7 +57,7 @@ pub(crate) async fn durable(cluster: &TestCluster, copies: u8) -> (Client, Names
     let mut spec = NamespaceSpec::cache(&name);
     spec.class = Class::Durable;
     spec.copies = copies;
-    let namespace = client.create_namespace(spec).await.unwrap();
+    let namespace = limited::create_namespace(&client, spec).await.unwrap();
     wait_for_census(cluster, "no node is recovering", |census| census.recovering.is_empty()).await;
     (client, namespace)
 }

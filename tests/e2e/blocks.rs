@@ -4,12 +4,13 @@ use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use quarry_admin::scrape::Scrape;
 use quarry_client::{
-    Cluster, NamespaceSpec,
+    NamespaceSpec,
     blocks::{BlockClient, BlockError, BlockKey, BlockOptions, Group, Outcome, PART_BYTES},
 };
 use quarry_tests::{
     TestCluster,
     cluster::{create_namespace, shared, small},
+    limited,
     seed::pattern,
     soon,
     wait::TIMEOUT,
@@ -22,7 +23,7 @@ pub(crate) const PARTS: &[usize] = &[12, 11];
 pub(crate) async fn connect(cluster: &TestCluster, namespace: &str) -> Result<BlockClient, BlockError> {
     let mut options = BlockOptions::new(namespace);
     (options.budget, options.lock_ttl, options.client.timeout) = (TIMEOUT, 10 * TIMEOUT, TIMEOUT);
-    BlockClient::connect(Cluster::from_file(cluster.cluster_file()).unwrap(), options).await
+    BlockClient::connect(limited::cluster_for(cluster, &[namespace]), options).await
 }
 
 pub(crate) async fn engine(cluster: &TestCluster) -> (BlockClient, String) {
@@ -131,7 +132,7 @@ async fn a_missing_or_durable_namespace_is_refused() {
     let cluster = shared().await;
     let name = quarry_tests::cluster::fresh_name("durable");
     assert!(matches!(connect(&cluster, &name).await, Err(BlockError::Namespace(_))));
-    cluster.client().await.create_namespace(NamespaceSpec::durable(&name)).await.unwrap();
+    limited::create_namespace(&cluster.client().await, NamespaceSpec::durable(&name)).await.unwrap();
     assert!(matches!(connect(&cluster, &name).await, Err(BlockError::NotCache { .. })));
 }
 

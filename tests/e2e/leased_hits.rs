@@ -5,12 +5,13 @@
 use crate::blocks::{PARTS, cache, connect, engine, hits, keys, load, store};
 use quarry_admin::scrape::Scrape;
 use quarry_client::{
-    CallError, Clock, Cluster, GetError, Options,
+    CallError, Clock, GetError, Options,
     blocks::{BlockClient, BlockError, BlockKey, BlockOptions, Group},
 };
 use quarry_tests::{
     Signal, TestCluster,
     cluster::{SHARD, shared, small},
+    limited,
     seed::pattern,
     soon, tools,
     wait::TIMEOUT,
@@ -54,7 +55,7 @@ impl Engine {
         options.budget = TIMEOUT;
         options.lock_ttl = 10 * TIMEOUT;
         options.client = Options { timeout: TIMEOUT, clock: Arc::clone(&clock) as _, ..options.client };
-        let blocks = BlockClient::connect(Cluster::from_file(cluster.cluster_file()).unwrap(), options).await.unwrap();
+        let blocks = BlockClient::connect(limited::cluster_for(cluster, &[namespace]), options).await.unwrap();
         Self { blocks, clock }
     }
 

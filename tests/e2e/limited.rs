@@ -68,6 +68,47 @@ async fn a_limited_client_uses_and_sees_only_its_namespaces() {
 }
 
 #[tokio::test]
+async fn a_writer_only_reads_a_namespace_with_the_role_reader() {
+    let cluster = shared().await;
+    let authority = Authority::of(&cluster);
+    let admin = cluster.patient_client().await;
+    let kv = create_namespace(&admin, 1, None).await.info().name.clone();
+    let theirs = create_namespace(&admin, 1, None).await;
+    theirs.put("key", "theirs").await.unwrap();
+    let models = admin.create_objects(ObjectsSpec::new(fresh_name("models"))).await.unwrap();
+    models.put("key", "theirs").await.unwrap();
+    let (values_name, objects_name) = (&theirs.info().name, &models.info().name);
+    let identity = writer(&authority, &[&kv, &format!("{values_name}:reader"), &format!("{objects_name}:reader")]);
+    let client = connect(&cluster, &authority, &identity).await;
+
+    client.namespace(&kv).await.unwrap().put("key", "ours").await.unwrap();
+    let values = client.namespace(values_name).await.unwrap();
+    let objects = client.objects(objects_name).await.unwrap();
+    let (pem, file) = (authority.file(&identity, DAY), cluster.cluster_file());
+    let (pem, file) = (pem.to_str().unwrap(), file.to_str().unwrap());
+    let command = async |name: &str| {
+        let args = ["put", "--namespace", name, "new", file, "--cluster", file, "--credentials", pem];
+        tools::run("quarry", &args).await.expect_failure()
+    };
+    let refusals = [
+        (values_name, values.put("new", "ours").await.unwrap_err().to_string()),
+        (values_name, values.delete("key").await.unwrap_err().to_string()),
+        (values_name, command(values_name).await),
+        (objects_name, objects.put("new", "ours").await.unwrap_err().to_string()),
+        (objects_name, objects.put("large", vec![1; 9 << 20]).await.unwrap_err().to_string()),
+        (objects_name, objects.delete("key").await.unwrap_err().to_string()),
+        (objects_name, command(objects_name).await),
+    ];
+    for (name, refusal) in refusals {
+        // A call that had retried until its deadline would report that instead.
+        assert!(refusal.contains("request refused") && !refusal.contains("deadline"), "{refusal}");
+        assert!(refusal.contains(&format!("{name:?}, which these credentials may only read")), "{refusal}");
+    }
+    assert_eq!(&values.get("key").await.unwrap().unwrap().bytes[..], b"theirs");
+    assert_eq!(objects.get("key").await.unwrap().unwrap(), "theirs");
+}
+
+#[tokio::test]
 async fn the_limit_follows_a_name_that_is_deleted_and_created_again() {
     let cluster = shared().await;
     let (authority, admin) = (Authority::of(&cluster), cluster.patient_client().await);
@@ -150,6 +191,44 @@ async fn a_limited_client_cannot_use_the_grants_and_pins_of_a_namesake() {
     ];
     assert!(refusals.iter().all(|it| it.expected[0].contains(&owner.id.to_string())), "{refusals:?}");
     owner.arm_all(&granted).await;
+}
+
+#[tokio::test]
+async fn a_limited_writer_gets_a_zeroed_slab() {
+    const SLOT: usize = 1 << 20;
+    let cluster = TestCluster::start_with(|spec| {
+        quarry_tests::cluster::small(spec, 1, 16 << 20);
+        spec.plaintext = false;
+    })
+    .await;
+    let (authority, admin) = (Authority::of(&cluster), cluster.client().await);
+    let (theirs, ours) = (create_namespace(&admin, 1, None).await, create_namespace(&admin, 1, None).await);
+    let ttl = Duration::from_secs(30);
+    let slot = |namespace| GrantParams { namespace, slot_size: 1 << 20, slots: 1, ttl, avoid: Vec::new() };
+    let owner = cluster.raw().await;
+    let first = owner.grant(&slot(theirs.info().id)).await.unwrap();
+    let (region, base) = (first.grant.holders[0].region, first.grant.holders[0].base);
+    owner.write(&owner.arm(region.node, &first).await.unwrap(), 0, &pattern(1, SLOT)).await.unwrap();
+    owner.seal(&first, 0).await.unwrap();
+    let record = owner.record(region).await;
+    let slab = async || owner.read(&record, base.0, SLOT).await.unwrap();
+
+    let limited = raw_writer_as(&cluster, &authority, &writer(&authority, &[&ours.info().name])).await;
+    let second = soon("the slab is granted again", async || {
+        loop {
+            let next = limited.grant(&slot(ours.info().id)).await.ok()?;
+            if next.grant.holders[0].base == base {
+                return Some(next);
+            }
+        }
+    })
+    .await;
+    assert!(slab().await == pattern(1, SLOT));
+    let armed = limited.arm(region.node, &second).await.unwrap();
+    assert!(slab().await == vec![0; SLOT]);
+    limited.write(&armed, 0, &pattern(2, SLOT)).await.unwrap();
+    limited.arm(region.node, &second).await.unwrap();
+    assert!(slab().await == pattern(2, SLOT), "a repeated Arm keeps what was written");
 }
 
 #[tokio::test]

@@ -6,6 +6,7 @@ use quarry_proto::v1;
 use quarry_tests::{
     TestCluster,
     cluster::{create_namespace, fresh_name, small},
+    limited,
     seed::pattern,
     soon,
 };
@@ -131,7 +132,7 @@ async fn cache_at_its_quota_accepts_every_put() {
     let client = cluster.client_with(Options { timeout: Duration::from_secs(30), ..Options::default() }).await;
     let mut spec = NamespaceSpec::cache(fresh_name("test"));
     (spec.copies, spec.quota_bytes) = (2, Some(QUOTA));
-    let blocks = client.create_namespace(spec).await.unwrap();
+    let blocks = limited::create_namespace(&client, spec).await.unwrap();
     let fit = usize::try_from(QUOTA).unwrap() / 2 / BYTES;
     let keys = keys("block", 3 * fit);
     for (part, chunk) in (0..).zip(keys.chunks(256)) {

@@ -176,7 +176,9 @@ async fn fresh_get_bypasses_the_lease_cache() {
     let again = theirs.get("key").await.unwrap().unwrap();
     assert_eq!(again.version, second);
     let after = other.stats();
-    assert_eq!(after.control_calls_total(), before.control_calls_total(), "within the lease no call is made");
+    // A limited client's read is itself a call.
+    let calls = after.control_calls_total() - before.control_calls_total();
+    assert_eq!(calls, u64::from(quarry_tests::limited::is_on()), "within the lease the key is not resolved");
     assert_eq!(after.cache_hits, before.cache_hits + 1);
 }
 

@@ -8,7 +8,7 @@ use crate::{
 use bytes::Bytes;
 use futures::future::join_all;
 use quarry_client::{Metadata, Namespace, NamespaceSpec, ObjectOptions, PutMode, UploadMode};
-use quarry_tests::{Member, Signal, calls, eventually, tools};
+use quarry_tests::{Member, Signal, calls, cluster::fresh_name, eventually, limited, tools};
 use serde_json::Value;
 use std::{
     cell::Cell,
@@ -65,8 +65,11 @@ impl Cluster {
         let config = &[("journal.size", "256MiB"), ("journal.scrub_rate", "128MiB/s")];
         let rig = Setup { metas: 3, config, ..Setup::default() }.start().await;
         let site = rig.site(Backend::Folder).await;
-        let cache = site.client.create_namespace(NamespaceSpec::cache("cache")).await.unwrap();
-        let durable = site.client.create_namespace(NamespaceSpec::durable("durable")).await.unwrap().fresh();
+        let cache = limited::create_namespace(&site.client, NamespaceSpec::cache(fresh_name("cache"))).await.unwrap();
+        let durable = limited::create_namespace(&site.client, NamespaceSpec::durable(fresh_name("durable")))
+            .await
+            .unwrap()
+            .fresh();
         Self { rig, site, cache, durable }
     }
 

@@ -7,7 +7,7 @@ use crate::{
 };
 use futures::future::join_all;
 use quarry_client::{Deletion, ObjectError, ObjectKeyError, ObjectOptions, ObjectsSpec, Unuploaded, UploadState};
-use quarry_tests::cluster::fresh_name;
+use quarry_tests::{cluster::fresh_name, limited};
 
 const PARTITION: &str = "k=Acme Inc./0.parquet";
 
@@ -40,7 +40,7 @@ async fn a_key_works_in_every_origin_that_can_hold_it() {
     };
     join_all(Backend::ALL.map(check)).await;
 
-    let objects = rig.client().await.create_objects(ObjectsSpec::new(fresh_name("plain"))).await.unwrap();
+    let objects = limited::create_objects(&rig.client().await, ObjectsSpec::new(fresh_name("plain"))).await.unwrap();
     let key = format!("{PARTITION}/{long}");
     objects.put(&key, content(&key, SMALL)).await.unwrap();
     assert_eq!(objects.get(&key).await.unwrap(), Some(content(&key, SMALL)));
@@ -75,7 +75,11 @@ async fn a_folder_stays_in_the_cluster_and_only_handles_that_ask_see_it() {
         assert_eq!(folders.stat("a/empty/").await.unwrap(), None);
         assert_eq!(folders.delete("a/").await.unwrap(), Deletion::NotFound);
         // "b./" is left, and is no unuploaded data.
-        site.client.delete_namespace(&site.objects.info().name, Unuploaded::Refuse).await.unwrap();
+        limited::admin(&site.client)
+            .await
+            .delete_namespace(&site.objects.info().name, Unuploaded::Refuse)
+            .await
+            .unwrap();
     };
     join_all(Backend::ALL.map(check)).await;
 }

@@ -9,7 +9,7 @@ use quarry_client::{
     Deletion, NamespaceSpec, ObjectError, ObjectKey, ObjectOptions, ObjectsSpec, OriginFailureKind, UploadMode,
     UploadState,
 };
-use quarry_tests::cluster::fresh_name;
+use quarry_tests::{cluster::fresh_name, limited};
 use std::time::Duration;
 
 async fn objects_are_uploaded_read_and_deleted(rig: &Rig, backend: Backend) {
@@ -114,7 +114,7 @@ async fn a_put_is_refused_at_its_open_if_the_origin_has_the_key_or_lacks_the_con
         assert_fails!(site.objects.create("new").await, ObjectError::Origin(it) if is_missing(it.kind));
         assert_fails!(site.objects.get("other").await, ObjectError::Origin(it) if is_missing(it.kind));
         let spec = ObjectsSpec::new(fresh_name("missing")).origin(site.store.url());
-        assert_fails!(site.client.create_objects(spec).await, ObjectError::Origin(it) if is_missing(it.kind));
+        assert_fails!(limited::create_objects(&site.client, spec).await, ObjectError::Origin(it) if is_missing(it.kind));
     }
 }
 
@@ -123,7 +123,7 @@ async fn every_data_node_passes_the_origin_check_and_leaves_no_object() {
     let rig = Rig::shared().await;
     for backend in Backend::ALL {
         let site = rig.site(backend).await;
-        let checks = site.client.check_origin(&site.store.url(), false).await.unwrap();
+        let checks = limited::admin(&site.client).await.check_origin(&site.store.url(), false).await.unwrap();
         assert!(checks.len() == 2 && checks.iter().all(|check| check.is_ok() && check.steps.len() > 1), "{checks:?}");
         assert_eq!(site.keys("", 10).await, [""; 0]);
     }
@@ -133,7 +133,7 @@ async fn every_data_node_passes_the_origin_check_and_leaves_no_object() {
 async fn without_an_origin_an_object_stays_until_its_delete_or_the_end_of_its_hold() {
     let rig = Rig::shared().await;
     let client = rig.client().await;
-    let objects = client.create_objects(ObjectsSpec::new(fresh_name("local"))).await.unwrap();
+    let objects = limited::create_objects(&client, ObjectsSpec::new(fresh_name("local"))).await.unwrap();
     assert_eq!(objects.put("kept", "bytes").await.unwrap().state, Some(UploadState::Never));
     objects.with_options(ObjectOptions::new().ttl(Duration::from_millis(300))).put("held", "bytes").await.unwrap();
     quarry_tests::soon("the hold ends", async || objects.stat("held").await.unwrap().is_none().then_some(())).await;
@@ -160,7 +160,7 @@ async fn a_namespace_holds_either_values_or_objects() {
     site.assert_reads("key", SMALL).await;
 
     let name = fresh_name("values");
-    site.client.create_namespace(NamespaceSpec::durable(&name)).await.unwrap();
+    limited::create_namespace(&site.client, NamespaceSpec::durable(&name)).await.unwrap();
     assert_eq!(site.client.object_policy(&name).await.unwrap(), None);
     assert_fails!(site.client.objects(&name).await, ObjectError::NotObjects { .. });
 }

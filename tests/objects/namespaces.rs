@@ -6,14 +6,14 @@ use crate::{
     store::Backend,
 };
 use quarry_client::{CallError, NamespaceChange, NamespaceSpec, ObjectError, ObjectsSpec, Unuploaded, UploadState};
-use quarry_tests::eventually;
+use quarry_tests::{eventually, limited};
 
 #[tokio::test]
 async fn a_delete_frees_the_pages_of_a_node_that_returns_and_old_handles_learn_of_it() {
     let mut rig = Setup::default().start().await;
     let slowest = 64 << 10;
     let site = rig.site_with(Backend::Folder, |spec| spec.upload_rate(slowest)).await;
-    let (admin, name) = (rig.client().await, site.objects.info().name.clone());
+    let (admin, name) = (limited::admin(&site.client).await, site.objects.info().name.clone());
     // At the first rate, the upload would outlast every wait.
     let length = usize::try_from(3 * slowest * PATIENCE.as_secs() / 2).unwrap();
     site.put("uploaded", length).await;
@@ -35,7 +35,7 @@ async fn a_delete_frees_the_pages_of_a_node_that_returns_and_old_handles_learn_o
     rig.revive().await;
     rig.wait_for_pages(0).await;
 
-    let again = site.client.create_objects(ObjectsSpec::new(&name).origin(site.store.url())).await.unwrap();
+    let again = limited::create_objects(&site.client, ObjectsSpec::new(&name).origin(site.store.url())).await.unwrap();
     assert!(again.info().id > old && again.get("manual").await.unwrap().is_none());
     assert!(again.get("uploaded").await.unwrap() == Some(content("uploaded", length)));
 }

@@ -10,7 +10,7 @@ use quarry_client::{
     Deletion, ObjectError, ObjectKey, ObjectOptions, ObjectsSpec, OriginFailureKind, UploadMode, UploadState,
 };
 use quarry_proto::v1::{self, objects_client::ObjectsClient};
-use quarry_tests::{calls, cluster::fresh_name, eventually};
+use quarry_tests::{calls, cluster::fresh_name, eventually, limited};
 use std::fs;
 
 const MISMATCH: &str = "is not the origin's folder";
@@ -23,7 +23,7 @@ async fn wait_for_unmounted(rig: &Rig, site: &Site, nodes: &[u64]) {
         let problems = objects.objects_status(v1::ObjectsStatusRequest {}).await.ok()?.into_inner().origin_problems;
         let is_blamed = |node: &u64| problems.iter().any(|it| it.contains(&format!("node-{node},")));
         [101, 102].iter().filter(|node| is_blamed(node)).eq(nodes).then_some(())?;
-        let checks = site.client.check_origin(&site.store.url(), true).await.ok()?;
+        let checks = limited::admin(&site.client).await.check_origin(&site.store.url(), true).await.ok()?;
         let failed = checks.iter().filter(|check| format!("{:?}", check.steps).contains(MISMATCH));
         failed.map(|check| check.node.0).eq(nodes.iter().copied()).then_some(())
     })
@@ -100,13 +100,13 @@ async fn a_store_that_ignores_the_condition_gets_no_upload_until_the_administrat
     let (client, store) = (rig.client().await, rig.store(Backend::S3).await);
     store.ignore_conditions();
     let spec = || ObjectsSpec::new(fresh_name("objects")).origin(store.url());
-    let objects = client.create_objects(spec().upload(UploadMode::Never)).await.unwrap();
+    let objects = limited::create_objects(&client, spec().upload(UploadMode::Never)).await.unwrap();
     let uploading = objects.with_options(ObjectOptions::new().upload(UploadMode::Auto));
     let is_refused =
         |error: &ObjectError| matches!(error, ObjectError::Origin(it) if it.kind == OriginFailureKind::Refused);
     // A slow check counts as an outage, in which a put may go on.
     eventually(PATIENCE, "a put is refused", async || uploading.create("key").await.err().filter(is_refused)).await;
-    let refusal = client.create_objects(spec()).await.unwrap_err().to_string();
+    let refusal = limited::create_objects(&client, spec()).await.unwrap_err().to_string();
     assert!(refusal.contains("ignores If-None-Match") && refusal.contains("objects.allow_overwrites"), "{refusal}");
 
     let meta = rig.leader().await;

@@ -16,7 +16,7 @@ use quarry_proto::v1;
 use quarry_tests::{
     calls,
     cluster::{DIRECTORY, fresh_name},
-    eventually,
+    eventually, limited,
     rounds::rounds,
     seed::random,
     soon,
@@ -84,7 +84,7 @@ async fn wrong_credentials_are_refused_before_any_byte_moves_and_appear_in_no_me
     let (client, mut messages) = (rig.client().await, String::new());
     for cloud in &rig.clouds {
         let (name, origin) = (fresh_name("denied"), cloud.url("denied"));
-        let created = client.create_objects(ObjectsSpec::new(&name).origin(origin.clone())).await;
+        let created = limited::create_objects(&client, ObjectsSpec::new(&name).origin(origin.clone())).await;
         create_without_check(&rig, &name, origin).await;
         let objects = soon("the client knows the namespace", async || client.objects(&name).await.ok()).await;
         for result in [created.map(drop), objects.create("key").await.map(drop), objects.get("key").await.map(drop)] {

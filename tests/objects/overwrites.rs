@@ -8,7 +8,7 @@ use crate::{
 };
 use futures::{StreamExt as _, future::join_all, stream};
 use quarry_client::{Deletion, NamespaceChange, ObjectError, ObjectOptions, ObjectStat, Objects, UploadState};
-use quarry_tests::eventually;
+use quarry_tests::{eventually, limited};
 use std::time::Duration;
 
 async fn site(rig: &Rig, backend: Backend) -> Site {
@@ -73,7 +73,11 @@ async fn conditions_hold_also_for_an_object_that_only_the_origin_has() {
 
     let name = &site.objects.info().name;
     let set = async |overwrite| {
-        site.client.set_namespace(name, NamespaceChange::new().overwrite(overwrite)).await.unwrap();
+        limited::admin(&site.client)
+            .await
+            .set_namespace(name, NamespaceChange::new().overwrite(overwrite))
+            .await
+            .unwrap();
         site.client.objects(name).await.unwrap()
     };
     let once = set(false).await;

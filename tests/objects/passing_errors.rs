@@ -9,7 +9,7 @@ use crate::{
 use futures::future::join_all;
 use quarry_client::{ObjectOptions, ObjectsSpec, Unuploaded, UploadMode, UploadState};
 use quarry_origin_emulators::{REJECTIONS, SERVER_ERRORS};
-use quarry_tests::{cluster::fresh_name, eventually, rounds::rounds};
+use quarry_tests::{cluster::fresh_name, eventually, limited, rounds::rounds};
 use std::{
     collections::BTreeSet,
     sync::{Arc, Weak},
@@ -41,9 +41,9 @@ async fn checked_site(rig: &Rig, backend: Backend) -> Site {
     let earlier = rig.site(backend).await;
     earlier.put_with("check", 1, ObjectOptions::new().wait_for_origin(PATIENCE)).await;
     let Site { client, objects, store } = earlier;
-    client.delete_namespace(&objects.info().name, Unuploaded::Refuse).await.unwrap();
+    limited::admin(&client).await.delete_namespace(&objects.info().name, Unuploaded::Refuse).await.unwrap();
     let spec = ObjectsSpec::new(fresh_name("objects")).origin(store.url()).overwrite(true);
-    Site { objects: client.create_objects(spec).await.unwrap(), client, store }
+    Site { objects: limited::create_objects(&client, spec).await.unwrap(), client, store }
 }
 
 /// Uploads, reads, lists and deletes objects of both sizes. Returns the kinds of request that have met an error.
@@ -193,16 +193,16 @@ async fn a_store_that_rejects_conditional_commits_gets_only_namespaces_that_neve
         ObjectsSpec::new(&name).origin(format!("{}/{name}", store.url()).parse().unwrap())
     };
     // A creation does not wait for a slow check.
-    let create = async || client.create_objects(spec()).await.err();
+    let create = async || limited::create_objects(&client, spec()).await.err();
     let error = eventually(PATIENCE, "the namespace is refused", create).await.to_string();
     assert!(error.contains("400 NotImplemented") && error.contains("never"), "{error}");
-    client.create_objects(spec().upload(UploadMode::Never)).await.unwrap();
+    limited::create_objects(&client, spec().upload(UploadMode::Never)).await.unwrap();
 }
 
 /// Creates the first namespace of a store, and waits for the upload of an object.
 async fn upload_first_object(rig: &Rig, store: &Store) {
     let spec = ObjectsSpec::new(fresh_name("objects")).origin(store.url());
-    let objects = rig.client().await.create_objects(spec).await.unwrap();
+    let objects = limited::create_objects(&rig.client().await, spec).await.unwrap();
     let waiting = objects.with_options(ObjectOptions::new().wait_for_origin(2 * PATIENCE));
     waiting.put("first", content("first", SMALL)).await.unwrap();
     assert_eq!(store.get("first").await, Some(content("first", SMALL)));

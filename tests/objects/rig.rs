@@ -9,7 +9,7 @@ use quarry_proto::v1;
 use quarry_tests::{
     LocalSpec, Member, Signal, TestCluster, calls,
     cluster::{SHARD, fresh_name},
-    eventually,
+    eventually, limited,
 };
 use std::sync::{Arc, Weak};
 use tokio::sync::Mutex;
@@ -99,7 +99,7 @@ impl Rig {
     pub(crate) async fn site_with(&self, backend: Backend, change: impl FnOnce(ObjectsSpec) -> ObjectsSpec) -> Site {
         let (client, store) = (self.client().await, self.store(backend).await);
         let spec = change(ObjectsSpec::new(fresh_name("objects")).origin(store.url()));
-        let objects = client.create_objects(spec).await.unwrap();
+        let objects = limited::create_objects(&client, spec).await.unwrap();
         Site { client, objects, store }
     }
 

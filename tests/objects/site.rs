@@ -6,7 +6,7 @@ use quarry_client::{
     Client, Deletion, ObjectError, ObjectKey, ObjectOptions, ObjectStat, Objects, PAGE_PAYLOAD_BYTES, Unuploaded,
     UploadMode, UploadState, with_deadline,
 };
-use quarry_tests::{eventually, seed::pattern};
+use quarry_tests::{eventually, limited, seed::pattern};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -136,7 +136,8 @@ impl Site {
 
     /// Clears the namespace, which then knows its objects only from the origin.
     pub(crate) async fn forget(&self) {
-        let clear = self.client.clear_namespace(&self.objects.info().name, Unuploaded::Refuse);
+        let admin = limited::admin(&self.client).await;
+        let clear = admin.clear_namespace(&self.objects.info().name, Unuploaded::Refuse);
         with_deadline(Instant::now() + PATIENCE, Box::pin(clear)).await.unwrap();
     }
 

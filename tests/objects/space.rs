@@ -6,7 +6,7 @@ use crate::{
     store::Backend,
 };
 use quarry_client::{ObjectError, ObjectOptions, ObjectsSpec, Progress, PutError, UploadMode};
-use quarry_tests::{LocalSpec, memory::peak_resident, rounds::rounds};
+use quarry_tests::{LocalSpec, cluster::fresh_name, limited, memory::peak_resident, rounds::rounds};
 use std::{pin::pin, process::Stdio, time::Duration};
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines},
@@ -183,7 +183,7 @@ async fn the_younger_of_two_streams_gives_way_when_they_fill_the_journals() {
     let change = |spec: &mut LocalSpec| spec.node_silence_ms = 120_000;
     let rig = Setup { config: &[("journal.size", "48MiB")], change, ..Setup::default() }.start().await;
     let client = rig.client().await;
-    let objects = client.create_objects(ObjectsSpec::new("streams")).await.unwrap();
+    let objects = limited::create_objects(&client, ObjectsSpec::new(fresh_name("streams"))).await.unwrap();
     let (mut older, younger) = (objects.create("older").await.unwrap(), objects.create("younger").await.unwrap());
     for number in 0..6 {
         younger.write_page(number, vec![1; PAGE]).await.unwrap();

@@ -8,11 +8,12 @@
 
 use crate::{
     calls::{self, CallResult},
+    limited,
     raw::RawWriter,
     seed,
     wait::{TIMEOUT, patiently, soon},
 };
-use quarry_client::{Client, Cluster, Namespace, NamespaceSpec, Options};
+use quarry_client::{Client, Namespace, NamespaceSpec, Options};
 use quarry_local::{LocalCluster, LocalSpec, Member, PanicCheck, built_binary};
 use quarry_proto::v1;
 use std::{
@@ -130,8 +131,10 @@ impl TestCluster {
     /// # Panics
     /// If it cannot connect.
     pub async fn client_with(&self, options: Options) -> Client {
-        let cluster = Cluster::from_file(self.local.cluster_file()).expect("the cluster file is valid");
-        patiently(Client::connect(cluster, options)).await.expect("the cluster is reachable")
+        let cluster = limited::cluster_of(&self.local);
+        let client = patiently(Client::connect(cluster, options)).await.expect("the cluster is reachable");
+        limited::register(&client, &self.local);
+        client
     }
 
     /// Connects a client and creates a namespace with two copies.
@@ -237,7 +240,7 @@ pub fn small(spec: &mut LocalSpec, data_nodes: u32, region_bytes: u64) {
     // Disables eviction. Tests that need it override this.
     spec.eviction.low_water_permille = 0;
     // These tests do not cover authentication, and some send requests under another writer's id.
-    spec.plaintext = true;
+    spec.plaintext = !limited::is_on();
 }
 
 /// Keeps a stall of several seconds from causing an election or the death of a data node. Only for clusters whose meta
@@ -333,7 +336,7 @@ impl Drop for Shared {
 /// A name that no other test uses.
 #[must_use]
 pub fn fresh_name(what: &str) -> String {
-    format!("{what}-{:016x}", seed::random())
+    if limited::is_on() { limited::next_name() } else { format!("{what}-{:016x}", seed::random()) }
 }
 
 /// Creates a `cache` namespace with a unique name. `least` overrides the minimum number of copies.
@@ -345,5 +348,5 @@ pub async fn create_namespace(client: &Client, copies: u8, least: Option<u8>) ->
     let mut spec = NamespaceSpec::cache(&name);
     spec.copies = copies;
     spec.least = least;
-    client.create_namespace(spec).await.expect("a unique name is available")
+    limited::create_namespace(client, spec).await.expect("a unique name is available")
 }

@@ -6,6 +6,7 @@
 pub mod bare;
 pub mod calls;
 pub mod cluster;
+pub mod limited;
 pub mod memory;
 pub mod network;
 pub mod raw;

@@ -2,7 +2,15 @@
 
 use crate::support::{CLIENT_IP, MIB, NODE, NODE_IPS, cluster, options, pattern, pinned_mib, raw, shell};
 use quarry_client::{NamespaceSpec, ObjectOptions, ObjectsSpec, Options, UploadState};
-use quarry_tests::{Member, Signal, cluster::create_namespace, raw::reader, rounds::rounds, soon, wait::TIMEOUT};
+use quarry_tests::{
+    Member, Signal,
+    cluster::{create_namespace, fresh_name},
+    limited,
+    raw::reader,
+    rounds::rounds,
+    soon,
+    wait::{TIMEOUT, patiently},
+};
 use quarry_wire::ids::{NodeId, RegionId, RegionIndex};
 
 const SIZES: [usize; 4] = [0, 4096, 100_001, MIB];
@@ -17,15 +25,17 @@ async fn both_classes_and_objects_work_on_two_nodes_and_survive_the_loss_of_one(
         assert_eq!((record.provider.as_str(), reader(&record).ip()), ("verbs;ofi_rxm", Some(ip)));
     }
     let client = cluster.client_with(Options { fabric_bind: Some(CLIENT_IP), ..options() }).await;
-    let cache = client.create_namespace(NamespaceSpec::cache("cache")).await.unwrap();
-    let durable = client.create_namespace(NamespaceSpec::durable("durable")).await.unwrap();
+    let cache = limited::create_namespace(&client, NamespaceSpec::cache(fresh_name("cache"))).await.unwrap();
+    let durable = limited::create_namespace(&client, NamespaceSpec::durable(fresh_name("durable"))).await.unwrap();
     for (seed, size) in (0..).zip(SIZES) {
         for namespace in [&cache, &durable] {
             namespace.put([seed], pattern(seed, size)).await.unwrap();
         }
     }
     let objects =
-        client.create_objects(ObjectsSpec::new("objects").origin("folder://o".parse().unwrap())).await.unwrap();
+        limited::create_objects(&client, ObjectsSpec::new(fresh_name("objects")).origin("folder://o".parse().unwrap()))
+            .await
+            .unwrap();
     let object = pattern(9, MIB);
     let awaited = objects.with_options(ObjectOptions::new().wait_for_origin(TIMEOUT));
     assert_eq!(awaited.put("object", object.clone()).await.unwrap().state, Some(UploadState::Uploaded));
@@ -40,8 +50,13 @@ async fn both_classes_and_objects_work_on_two_nodes_and_survive_the_loss_of_one(
                 assert!(namespace.get([seed]).await.unwrap().unwrap().bytes == pattern(seed, size), "{size} bytes");
             }
         }
-        assert!(client.stats().fabric_read_bytes - before >= 2 * MIB as u64, "the values came over the fabric");
+        let one_sided = client.stats().fabric_read_bytes - before;
         assert!(objects.get("object").await.unwrap().unwrap() == object);
+        if limited::is_on() {
+            assert_eq!(client.stats().fabric_read_bytes, 0, "a limited client has no read key");
+            continue;
+        }
+        assert!(one_sided >= 2 * MIB as u64, "the values came over the fabric");
         // A range always comes from a journal. It is streamed while the card is still registering the staging area.
         let is_staged = async || {
             let (opened, before) = (objects.open("object").await.unwrap().unwrap(), client.stats().fabric_read_bytes);
@@ -88,6 +103,26 @@ async fn a_commit_never_precedes_its_bytes() {
         let (_, end) = tokio::join!(put, tokio::time::timeout(TIMEOUT, end_when_committed));
         assert_eq!(end.unwrap(), value[value.len() - 64..], "round {round}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an RDMA card: run tools/test-verbs"]
+async fn a_limited_engine_reads_weights_and_moves_blocks() {
+    let cluster = cluster(2, |spec| (spec.plaintext, spec.region_bytes) = (false, vec![256 << 20])).await;
+    let python = std::env::var("QUARRY_TEST_PYTHON").unwrap();
+    let program = concat!(env!("CARGO_MANIFEST_DIR"), "/../client/python/tests/on_verbs.py");
+    let admin = limited::admin(&cluster.client_with(options()).await).await;
+    admin.create_namespace(NamespaceSpec::cache("kv")).await.unwrap();
+    let models = admin.create_objects(ObjectsSpec::new("models")).await.unwrap();
+    patiently(models.put("weights", vec![7; MIB])).await.unwrap();
+    let script = format!(
+        "cd '{}'
+        quarry keys client --root root.key --role writer --name engine --namespace kv --namespace models:reader --out e.pem
+        QUARRY_CREDENTIALS=e.pem '{python}' '{program}' engine $QUARRY_CLUSTER",
+        cluster.dir().display()
+    );
+    let output = shell(&cluster.cluster_file(), &script).await;
+    assert!(output.succeeded(), "{output:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

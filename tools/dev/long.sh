@@ -1,7 +1,7 @@
 # shellcheck shell=bash disable=SC2154 # tools/test sets cargo_test
 # The suites of `tools/test --long`, which sources this file. Unlike the gate, they load the host's libfabric.
 
-long_suites="manual programs libfabric abuse journal origins protocol costs verbs checkpoints overload soak losses engines s3 upgrade deploy kubernetes bare dist"
+long_suites="manual programs libfabric abuse journal origins protocol costs verbs limited checkpoints overload soak losses engines s3 upgrade deploy kubernetes bare dist"
 
 # The programs that a suite needs, beyond those that tools/setup installs.
 programs_of() {
@@ -15,6 +15,19 @@ programs_of() {
         bare) echo mmdebstrap ;;
         dist) echo micromamba mmdebstrap ;;
     esac
+}
+
+# The tests of values, objects and adapters, but for those that examine one-sided reads or need an administrator.
+limited() {
+    step limited-values tools/suites pick e2e batches:: blocks:: drops:: eviction:: hints:: leased_hits:: leases:: moves:: \
+        pins:: shards:: tier:: values:: versions::
+    step limited-durable tools/suites run durable --skip={history::,upgrade::,metrics_stop_growing_}
+    step limited-objects tools/suites run objects --skip={eight_readers_share_,a_page_that_outlasts_its_ticket_} \
+        --skip={a_folder_stays_in_the_cluster_,a_conditional_delete_spares_,conditions_hold_also_for_,a_restored_shard_finds_}
+    step limited-python tools/test-python --installed tests/test_{values,objects,multipart,blocks,buffers,asyncio}.py tests/engines \
+        --deselect=tests/test_values.py::test_exist_ok_ \
+        --deselect=tests/test_objects.py::test_{a_folder_is_listed_,namespaces_and_arguments_,a_namespace_with_overwrite_}
+    step limited-verbs tools/test-verbs --built values::both_classes values::a_limited_engine
 }
 
 run_long() {
@@ -47,6 +60,7 @@ run_long() {
             step idle-raft cargo test --locked --release --package quarry-raft --test raft -- --ignored --test-threads 1 idle::
             ;;
         verbs) step verbs tools/test-verbs --built --long ;;
+        limited) QUARRY_TEST_LIMITED=1 limited ;;
         checkpoints)
             step checkpoints env QUARRY_ABUSE_TIMES=10 tools/test-python --installed -o faulthandler_timeout=0 tests/checkpoints
             step fsspec tools/test-python --installed tests/filesystem/long_abstract_suite.py

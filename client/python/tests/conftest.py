@@ -1,11 +1,11 @@
 """Fixtures. Every test talks to real processes."""
 
-import uuid
 from collections.abc import Generator, Iterator
 from pathlib import Path
 
 import pytest
 
+import limited
 import quarry_store
 from quarry_store import Client, LocalCluster, Namespace
 
@@ -65,6 +65,18 @@ def _check_every_cluster() -> Iterator[None]:
         yield
 
 
+@pytest.fixture(autouse=limited.IS_ON, scope="session")
+def _limit_every_cluster() -> Iterator[None]:
+    with pytest.MonkeyPatch.context() as patch:
+        limited.switch_on(patch)
+        yield
+
+
+@pytest.fixture(autouse=limited.IS_ON)
+def _allow_the_names_of_this_test() -> None:
+    limited.allow_upcoming_names()
+
+
 @pytest.fixture(autouse=True)
 def _clean_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("QUARRY_CLUSTER", "QUARRY_CREDENTIALS", "QUARRY_HOST", "QUARRY_ZONE"):
@@ -98,4 +110,4 @@ def client(cluster: LocalCluster) -> Iterator[Client]:
 @pytest.fixture
 def namespace(client: Client) -> Namespace:
     """An empty cache namespace in the shared cluster."""
-    return client.create_namespace(uuid.uuid4().hex)
+    return client.create_namespace(limited.fresh_name())

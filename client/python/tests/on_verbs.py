@@ -8,6 +8,7 @@ import threading
 import time
 
 import quarry_store
+from quarry_store.blocks import BlockClient
 
 
 def transfers(cluster: str) -> None:
@@ -21,6 +22,19 @@ def transfers(cluster: str) -> None:
         into = bytearray(len(large))
         blocks.get_into("large", into)
         assert bytes(into) == large
+
+
+def engine(cluster: str) -> None:
+    """Its credentials write `kv`, and only read `models`."""
+    with quarry_store.connect(cluster, window_bytes=64 << 20, timeout=60) as client:
+        assert client.objects("models").get("weights") == bytes([7]) * (1 << 20)
+    keys, data = ["small", "large"], [os.urandom(100), os.urandom(1 << 20)]
+    with BlockClient(cluster, "kv", budget=60, window_bytes=64 << 20) as blocks:
+        assert all(blocks.store(keys, data).wait().ok)
+        assert all(blocks.lookup(keys).wait().ok)
+        buffers = [bytearray(len(it)) for it in data]
+        assert all(blocks.load(keys, buffers).wait().ok)
+        assert [bytes(it) for it in buffers] == data
 
 
 def after_another_user_of_libfabric(cluster: str) -> None:
@@ -50,4 +64,5 @@ def bundled_beside_another(cluster: str) -> None:
 if __name__ == "__main__":
     assert not [name for name in os.environ if name.startswith("FI_")]
     cases = {"transfers": transfers, "preloaded": after_another_user_of_libfabric, "bundled": bundled_beside_another}
+    cases["engine"] = engine
     cases[sys.argv[1]](sys.argv[2])

@@ -12,6 +12,7 @@ from textwrap import dedent
 import pytest
 
 import quarry_store as qs
+from limited import fresh_name
 from quarry_store import LocalCluster, Namespace
 from quarry_store.blocks import BlockClient, Job, Outcome, Queue
 from support import MIB, damage, eventually, frozen, nodes, payload, resident_bytes
@@ -104,7 +105,7 @@ def test_engines_that_lose_a_race_free_their_parts(
 
 
 def test_a_block_that_does_not_fit_leaves_no_parts(cluster: LocalCluster, client: qs.Client) -> None:
-    space = client.create_namespace(uuid.uuid4().hex, copies=1, quota_bytes=MIB)
+    space = client.create_namespace(fresh_name(), copies=1, quota_bytes=MIB)
     with BlockClient(cluster.file, space.name, budget=60) as blocks:
         assert blocks.store(["key"], [[b"fits", bytes(4 * MIB)]]).wait().ok == [False]
     assert not list(space.list())

@@ -1,11 +1,11 @@
 """Multipart uploads."""
 
 import pickle
-import uuid
 
 import pytest
 
 import quarry_store as qs
+from limited import fresh_name
 from quarry_store import Client
 
 # Each ends in its own CRC-32C, so both have the same one.
@@ -13,7 +13,7 @@ OLD, NEW = b"old" + bytes.fromhex("0401baff"), b"new" + bytes.fromhex("2efc43d7"
 
 
 def test_a_pickled_upload_is_continued_and_completed_with_the_chosen_parts(client: Client) -> None:
-    objects = client.create_objects(uuid.uuid4().hex)
+    objects = client.create_objects(fresh_name())
     upload = objects.begin_multipart("run/model", content_type="text/plain")
     last, stale = upload.put_part(7, b"world"), upload.put_part(1, b"stale")
     first = pickle.loads(pickle.dumps(upload)).put_part(1, b"hello ")
@@ -31,7 +31,7 @@ def test_a_pickled_upload_is_continued_and_completed_with_the_chosen_parts(clien
 
 
 def test_a_part_is_told_from_other_bytes_with_its_crc_and_may_be_repeated(client: Client) -> None:
-    objects = client.create_objects(uuid.uuid4().hex)
+    objects = client.create_objects(fresh_name())
     upload = objects.begin_multipart("model")
     old, new = (upload.put_part(1, data) for data in (OLD, NEW))
     assert old.crc32c == new.crc32c
@@ -44,7 +44,7 @@ def test_a_part_is_told_from_other_bytes_with_its_crc_and_may_be_repeated(client
 
 
 def test_an_aborted_upload_takes_no_part(client: Client) -> None:
-    upload = client.create_objects(uuid.uuid4().hex).begin_multipart("model")
+    upload = client.create_objects(fresh_name()).begin_multipart("model")
     assert upload.abort()
     with pytest.raises(qs.ObjectNotFoundError, match="no such multipart upload"):
         upload.put_part(1, b"late")

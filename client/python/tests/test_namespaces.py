@@ -1,7 +1,6 @@
 """Changing, clearing and deleting namespaces."""
 
 import asyncio
-import subprocess
 import uuid
 from datetime import timedelta
 from functools import partial
@@ -10,8 +9,8 @@ from pathlib import Path
 import pytest
 
 import quarry_store as qs
+from limited import limited_writer
 from quarry_store import Client, LocalCluster, Namespace
-from quarry_store._cluster.local import find_command
 from support import MIB
 
 
@@ -53,12 +52,24 @@ def test_objects_that_are_not_uploaded_are_dropped_only_on_request(cluster: Loca
     asyncio.run(main())
 
 
+def test_a_name_that_is_used_again_gets_the_earlier_objects_only_by_naming_their_origin(client: Client) -> None:
+    name = uuid.uuid4().hex
+    earlier = client.create_objects(name)
+    earlier.put("secret", b"data")
+    earlier.persist("secret")
+    assert client.create_objects(name, exist_ok=True).get("secret") == b"data"
+    client.delete_namespace(name)
+    for exist_ok in (False, True):
+        with pytest.raises(qs.InvalidArgumentError, match=f"folder://{name} has objects"):
+            client.create_objects(name, exist_ok=exist_ok)
+    attached = client.create_objects(name, origin=f"folder://{name}")
+    assert attached.get("secret") == b"data"
+
+
 def test_limited_credentials_open_only_their_namespaces(
     cluster: LocalCluster, namespace: Namespace, tmp_path: Path
 ) -> None:
-    pem = tmp_path / "limited.pem"
-    options = [f"--root={cluster.file.parent / 'root.key'}", "--role=writer", "--name=limited", f"--out={pem}"]
-    subprocess.run([find_command(), "keys", "client", *options, f"--namespace={namespace.name}"], check=True)
+    pem = limited_writer(cluster, tmp_path / "limited.pem", namespace.name)
     with cluster.connect(credentials=pem, timeout=60) as limited:
         limited.namespace(namespace.name).put("key", b"value")
         with pytest.raises(qs.NamespaceForbiddenError, match=r"other.*quarry keys client --namespace") as refused:
@@ -66,6 +77,20 @@ def test_limited_credentials_open_only_their_namespaces(
     assert isinstance(refused.value, PermissionError)
     assert not refused.value.retryable
     assert namespace.get("key") is not None
+
+
+def test_a_put_into_a_read_only_namespace_names_it(
+    cluster: LocalCluster, client: Client, namespace: Namespace, tmp_path: Path
+) -> None:
+    models = client.create_objects(uuid.uuid4().hex)
+    models.put("weights", b"theirs")
+    pem = limited_writer(cluster, tmp_path / "engine.pem", f"{namespace.name}:reader", f"{models.name}:reader")
+    with cluster.connect(credentials=pem, timeout=60) as engine:
+        assert engine.objects(models.name).get("weights") == b"theirs"
+        for handle in (engine.namespace(namespace.name), engine.objects(models.name)):
+            with pytest.raises(qs.RefusedError, match=f'"{handle.name}", which .* may only read') as refused:
+                handle.put("key", b"value")
+            assert not refused.value.retryable
 
 
 def test_the_ttl_of_a_put_replaces_that_of_its_namespace(client: Client) -> None:

@@ -21,6 +21,7 @@ import pytest
 import torch
 
 import quarry_store as qs
+from limited import fresh_name
 from quarry_store import Client, LocalCluster, Namespace, Objects
 from quarry_store._native import PAGE_BYTES as PAGE
 from support import MIB, eventually, frozen, nodes, payload, run_python
@@ -30,7 +31,7 @@ DATA = payload("object", 2 * PAGE + 1000)
 
 @pytest.fixture
 def objects(client: Client) -> Objects:
-    return client.create_objects(uuid.uuid4().hex)
+    return client.create_objects(fresh_name())
 
 
 @pytest.fixture
@@ -279,7 +280,7 @@ def test_a_persist_uploads_an_object_again_that_the_origin_has_lost(objects: Obj
 
 
 def test_a_wait_for_a_slow_upload_ends_with_the_object_stored(client: Client) -> None:
-    slow = client.create_objects(uuid.uuid4().hex, upload_rate=64 << 10)
+    slow = client.create_objects(fresh_name(), upload_rate=64 << 10)
     with pytest.raises(qs.UploadTimeoutError, match="is stored") as late:
         slow.put("key", DATA, wait_for_origin=0.2)
     assert not late.value.retryable
@@ -314,7 +315,7 @@ def test_namespaces_and_arguments_are_checked(client: Client, namespace: Namespa
         client.create_namespace(objects.name, durable=True, exist_ok=True)
     with pytest.raises(qs.NamespaceNotFoundError):
         client.objects("missing")
-    local = client.create_objects(uuid.uuid4().hex, origin=None, copies=1, revalidate_after=0)
+    local = client.create_objects(fresh_name(), origin=None, copies=1, revalidate_after=0)
     assert (local.origin, local.copies, local.put("key", b"1").state) == (None, 1, "never")
     for call, cause in [
         (lambda: client.objects(namespace.name), "holds values"),
@@ -339,7 +340,7 @@ def test_namespaces_and_arguments_are_checked(client: Client, namespace: Namespa
 def test_asyncio_has_the_same_calls(cluster: LocalCluster, tmp_path: Path) -> None:
     async def main() -> None:
         async with await qs.connect_async(cluster.file, timeout=60) as client:
-            objects = await client.objects((await client.create_objects(uuid.uuid4().hex, upload="manual")).name)
+            objects = await client.objects((await client.create_objects(fresh_name(), upload="manual")).name)
             (tmp_path / "data").write_bytes(b"host")
             await asyncio.gather(objects.put("a", b"bytes"), objects.put_file("b", tmp_path / "data"))
             async with await objects.create("c") as writer:
@@ -451,7 +452,7 @@ def test_a_namespace_with_overwrite_replaces_objects_on_their_conditions(client:
     client.set_namespace(objects.name, overwrite=True)
     again = client.objects(objects.name)
     assert (again.overwrite, objects.overwrite) == (True, False)
-    assert client.create_objects(uuid.uuid4().hex, overwrite=True).overwrite
+    assert client.create_objects(fresh_name(), overwrite=True).overwrite
     again.put("latest", b"2", if_version=first.version)
     with pytest.raises(qs.ConflictError, match="expected version"):
         again.put("latest", b"3", if_version=first.version)

@@ -4,7 +4,6 @@ import asyncio
 import pickle
 import time
 import tomllib
-import uuid
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from pathlib import Path
@@ -13,6 +12,7 @@ from typing import Any
 import pytest
 
 import quarry_store as qs
+from limited import fresh_name
 from quarry_store import Client, LocalCluster, Namespace
 from support import MIB, eventually, payload
 
@@ -68,7 +68,7 @@ def test_a_fresh_get_sees_the_write_of_another_client(cluster: LocalCluster, nam
 def test_a_durable_get_is_fresh_unless_it_asks_for_the_cache(
     cluster: LocalCluster, client: Client, namespace: Namespace
 ) -> None:
-    writer = client.create_namespace(f"{namespace.name}-fresh", durable=True)
+    writer = client.create_namespace(fresh_name(), durable=True)
     with cluster.connect() as other:
         reader, buffer = other.namespace(writer.name), bytearray(3)
         writer.put("key", b"old")
@@ -184,7 +184,7 @@ def test_threads_share_a_namespace(namespace: Namespace) -> None:
 
 
 def test_durable_puts_take_copies_hold_and_bulk(client: Client) -> None:
-    saved = client.create_namespace(uuid.uuid4().hex, durable=True)
+    saved = client.create_namespace(fresh_name(), durable=True)
     saved.put("cold", b"1", copies=1, ttl=timedelta(days=1), bulk=True)
     stat = saved.stat("cold")
     assert (len(stat.journaled), stat.resident) == (1, [])

@@ -15,6 +15,7 @@ import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint.api import CheckpointException
 
 import quarry_store as qs
+from limited import limited_writer
 from quarry_store import Client, LocalCluster, Run
 from quarry_store._native import PAGE_BYTES as PAGE
 from quarry_store._objects.reader import Opened
@@ -94,6 +95,18 @@ def test_every_kind_of_tensor_loads_into_every_kind_with_both_readers(
     for how in ("same", "strided", "wider"):
         dcp.load(found := blank(saved, how), storage_reader=QuarryReader(run.objects, "any/name"))
         assert_same(found, saved)
+
+
+def test_a_client_that_may_only_read_a_namespace_loads_but_does_not_save(
+    run: Run, cluster: LocalCluster, tmp_path: Path
+) -> None:
+    save(run, 1)
+    pem = limited_writer(cluster, tmp_path / "engine.pem", "kv", f"{run.objects.name}:reader")
+    with cluster.connect(credentials=pem, timeout=60) as engine:
+        theirs = Run(engine.objects(run.objects.name), "run")
+        assert check_latest(theirs) == 1
+        with fails_with(qs.RefusedError, "may only read"):
+            save(theirs, 2)
 
 
 def test_a_plan_fills_every_range_and_reads_no_page_twice() -> None:

@@ -1,10 +1,12 @@
 """Lookups, loads and stores of vLLM's tier, also under faults."""
 
+from pathlib import Path
 from unittest.mock import patch
 
 import pytest
 from vllm.v1.request import RequestStatus
 
+from limited import limited_writer
 from quarry_store import LocalCluster, Namespace
 from quarry_store._engines.vllm_compat import VLLM
 from quarry_store.errors import ConfigurationError
@@ -18,6 +20,18 @@ __all__ = ["folder", "start"]
 def test_a_second_engine_loads_the_whole_prefix(start: Start, layers: Layers) -> None:
     assert start(layers=layers).run() == 0
     assert start(layers=layers).run() == 4 * CHUNK_TOKENS
+
+
+def test_limited_engines_share_a_prefix_and_one_that_may_only_read_stores_nothing(
+    start: Start, cluster: LocalCluster, namespace: Namespace, tmp_path: Path
+) -> None:
+    writer = start(credentials=limited_writer(cluster, tmp_path / "writer.pem", namespace.name, "models:reader"))
+    reader = start(credentials=limited_writer(cluster, tmp_path / "reader.pem", f"{namespace.name}:reader", "kv"))
+    assert writer.run() == 0
+    stored = sorted(namespace.list())
+    assert reader.run(range(1, 200)) == 0
+    assert reader.run() == 4 * CHUNK_TOKENS
+    assert (writer.tier.client.errors, sorted(namespace.list())) == (0, stored)
 
 
 def test_the_requests_of_a_step_share_one_lookup_and_load_a_common_prefix_once(start: Start) -> None:
