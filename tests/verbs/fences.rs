@@ -2,17 +2,26 @@
 
 use crate::support::{CLIENT_IP, MIB, NODE, cluster, endpoints, options, raw};
 use futures::{StreamExt as _, stream::FuturesUnordered};
+use quarry_client::{Clock as _, Cluster, SystemClock};
 use quarry_fabric::{Access, Endpoint, LocalSpan, Memory, OperationError, RemoteSpan};
+use quarry_keys::{
+    credentials::{self, Validity},
+    identity::Root,
+};
 use quarry_proto::v1;
 use quarry_tests::{
-    calls,
+    TestCluster, calls,
     cluster::create_namespace,
     raw::{GrantParams, Granted, OPERATION_TIMEOUT, RawWriter, reader},
     rounds::rounds,
     soon,
     wait::TIMEOUT,
 };
-use quarry_wire::ids::{NamespaceId, RegionId, RegionIndex};
+use quarry_trust::Identity;
+use quarry_wire::{
+    certificate::Role,
+    ids::{NamespaceId, RegionId, RegionIndex},
+};
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
 
@@ -90,6 +99,43 @@ async fn a_write_in_flight_at_the_fence_does_not_land_in_the_next_owners_slab() 
         soon("the card has ended the old writes", async || (endpoint.in_flight() == 0).then_some(())).await;
         assert!(new.read(&record, base, MIB).await.unwrap() == vec![NEW; MIB], "late bytes landed");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an RDMA card: run tools/test-verbs"]
+async fn a_limited_writers_key_reads_only_the_zeros_of_its_slab() {
+    let cluster = cluster(1, |spec| {
+        spec.region_bytes = vec![16 << 20];
+        spec.plaintext = false;
+    })
+    .await;
+    let admin = cluster.client().await;
+    let (theirs, ours) = (create_namespace(&admin, 1, None).await, create_namespace(&admin, 1, None).await);
+    let old = raw(&cluster).await;
+    let first = old.grant(&slot(theirs.info().id)).await.unwrap();
+    let armed = old.arm(NODE, &first).await.unwrap();
+    old.write(&armed, 0, &vec![OLD; MIB]).await.unwrap();
+    assert!(old.read_from(&armed.lane, armed.key, armed.base, MIB).await.unwrap() == vec![OLD; MIB], "it reads too");
+    old.seal(&first, 0).await.unwrap();
+
+    let new = limited_raw(&cluster, &ours.info().name).await;
+    let second = granted_again(&new, ours.info().id, first.grant.holders[0].base.0).await;
+    let armed = new.arm(NODE, &second).await.unwrap();
+    assert!(new.read_from(&armed.lane, armed.key, armed.base, MIB).await.unwrap() == vec![0; MIB]);
+    let beyond = new.read_from(&armed.lane, armed.key, armed.base + 1, MIB).await;
+    assert!(is_refused(&beyond), "the key reads a byte behind its slab");
+}
+
+/// A writer that is limited to `namespace`. Later raw calls to the cluster use its credentials.
+async fn limited_raw(cluster: &TestCluster, namespace: &str) -> RawWriter {
+    let root = Root::read(&cluster.dir().join("root.key")).unwrap();
+    let identity = Identity::client(root.cluster, &[Role::Writer], "limited").unwrap();
+    let (pem, toml) = (cluster.dir().join("limited.pem"), cluster.dir().join("limited.toml"));
+    let validity = Validity::lasting(SystemClock.wall_ms(), Duration::from_hours(1));
+    credentials::write(&pem, &root, &identity.limited_to(&[namespace]).unwrap(), &[], validity).unwrap();
+    let file = Cluster::from_file(cluster.cluster_file()).unwrap().with_credentials(&pem);
+    std::fs::write(&toml, file.to_toml()).unwrap();
+    RawWriter::connect(&toml).await.with_endpoints(&endpoints(CLIENT_IP))
 }
 
 #[tokio::test(flavor = "multi_thread")]

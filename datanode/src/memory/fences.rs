@@ -6,13 +6,14 @@
 use crate::{
     PortRange,
     memory::{
-        claims::{ArmPlan, ArmRefusal, Claims, Closing, NodeTime, RailId},
+        claims::{ArmPlan, ArmRefusal, Claims, Closing, ConfirmRefusal, NodeTime, RailId},
         holdings::{ArmError, Holdings, Writes},
-        lanes::{Lanes, WriteRegion},
+        lanes::{Lanes, Opening, WriteRegion},
         mappings,
         ports::Ports,
         rails::{Rail, Rails},
         released::Released,
+        zeroing::Contents,
     },
 };
 use quarry_fabric::{
@@ -103,7 +104,8 @@ fn begun_with(rails: &Arc<Rails>, released: Arc<Released>, memory: &Arc<Memory>)
 }
 
 fn arm(holdings: &mut Holdings, sequence: u64) -> WriteRegion {
-    let opening = holdings.arm(at(sequence), &grant(sequence), grant(sequence).writer, RailId::FIRST).unwrap();
+    let opening =
+        holdings.arm(at(sequence), &grant(sequence), grant(sequence).writer, RailId::FIRST, Contents::Kept).unwrap();
     holdings.issue(at(sequence), &opening, opening.open()).unwrap()
 }
 
@@ -186,12 +188,78 @@ fn a_grant_that_is_fenced_while_its_slab_is_registered_gets_no_key() {
         let network = FakeNetwork::new(1).unwrap();
         let memory = Memory::allocate(REGION_BYTES).unwrap();
         let (mut holdings, _) = begun(&network, &memory);
-        let old = holdings.arm(at(1), &grant(1), grant(1).writer, RailId::FIRST).unwrap();
+        let old = holdings.arm(at(1), &grant(1), grant(1).writer, RailId::FIRST, Contents::Kept).unwrap();
         let early = if is_open_at_the_fence { Some(old.open()) } else { None };
         let new = arm(&mut holdings, 2);
         let refused = holdings.issue(at(2), &old, early.unwrap_or_else(|| old.open()));
         assert!(matches!(refused, Err(ArmError::Refused(ArmRefusal::LaneClosed { .. }))), "{refused:?}");
         assert_eq!(arm(&mut holdings, 2), new, "the new owner keeps its key");
+    }
+}
+
+/// Arms `grant` for a limited writer, up to the step that zeroes its slab.
+fn begin_limited_arm(holdings: &mut Holdings, grant: &Arc<Grant>) -> Opening {
+    holdings.arm(at(1), grant, grant.writer, RailId::FIRST, Contents::Zeroed).unwrap()
+}
+
+fn used_memory() -> Arc<Memory> {
+    let memory = Memory::allocate(REGION_BYTES).unwrap();
+    memory.copy_in(0, &vec![OLD; REGION_BYTES]).unwrap();
+    memory
+}
+
+#[test]
+fn exactly_the_slab_of_a_limited_writer_is_zeroed_and_only_once() {
+    // A slab of several pieces, which ends within one.
+    let memory = Memory::allocate(4 * REGION_BYTES).unwrap();
+    let mut expected = vec![OLD; memory.len()];
+    memory.copy_in(0, &expected).unwrap();
+    let (mut holdings, _) = begun(&FakeNetwork::new(1).unwrap(), &memory);
+    let mut limited = Grant { slots: SlotCount(35), ..(*grant(2)).clone() };
+    limited.holders[0].base = Offset(4096);
+    let limited = Arc::new(limited);
+    arm(&mut holdings, 1);
+    assert!(memory.copy_to_vec(0, memory.len()).unwrap() == expected, "a writer without a limit");
+
+    let first = begin_limited_arm(&mut holdings, &limited);
+    let concurrent = begin_limited_arm(&mut holdings, &limited);
+    let key = holdings.issue(at(1), &concurrent, concurrent.open()).unwrap();
+    expected[4096..36 * 4096].fill(0);
+    assert!(memory.copy_to_vec(0, memory.len()).unwrap() == expected);
+
+    expected[4096..36 * 4096].fill(NEW);
+    memory.copy_in(0, &expected).unwrap();
+    for repeated in [first, begin_limited_arm(&mut holdings, &limited)] {
+        assert_eq!(holdings.issue(at(1), &repeated, repeated.open()).unwrap(), key);
+    }
+    assert!(memory.copy_to_vec(0, memory.len()).unwrap() == expected);
+}
+
+#[test]
+fn a_fenced_grant_zeroes_nothing_of_the_next_owner() {
+    let memory = used_memory();
+    let (mut holdings, _) = begun(&FakeNetwork::new(1).unwrap(), &memory);
+    let late = begin_limited_arm(&mut holdings, &grant(1));
+    arm(&mut holdings, 2);
+    memory.copy_in(0, &[NEW; SLAB_BYTES]).unwrap();
+    let refused = holdings.issue(at(2), &late, late.open());
+    assert!(matches!(refused, Err(ArmError::Refused(ArmRefusal::LaneClosed { .. }))), "{refused:?}");
+    assert!(memory.copy_to_vec(0, SLAB_BYTES).unwrap() == [NEW; SLAB_BYTES]);
+}
+
+#[test]
+fn a_limited_writer_cannot_commit_a_slab_that_is_not_zeroed() {
+    let Grant { id, writer, .. } = *grant(1);
+    for closes_early in [false, true] {
+        let (mut holdings, _) = begun(&FakeNetwork::new(1).unwrap(), &used_memory());
+        let opening = begin_limited_arm(&mut holdings, &grant(1));
+        assert_eq!(holdings.confirmable(id, writer).err(), Some(ConfirmRefusal::UnknownGrant { grant: id }));
+        if closes_early {
+            holdings.close(at(1), id, writer, Writes::Doubted).unwrap();
+        }
+        assert_eq!(holdings.issue(at(1), &opening, opening.open()).is_err(), closes_early);
+        holdings.expire(at(2));
+        assert_eq!(holdings.confirmable(id, writer).is_err(), closes_early);
     }
 }
 
@@ -272,11 +340,15 @@ async fn a_lane_is_refused_rather_than_opened_on_the_port_of_an_undrained_claim(
             // The lane outlives the undrained claim, and then closes with a drained one.
             let mut beside = Grant { writer: grant(1).writer, ..(*grant(2)).clone() };
             beside.holders[0].base = Offset(SLAB_BYTES as u64);
-            holdings.arm(at(2), &Arc::new(beside), grant(1).writer, RailId::FIRST).unwrap().open().unwrap();
+            holdings
+                .arm(at(2), &Arc::new(beside), grant(1).writer, RailId::FIRST, Contents::Kept)
+                .unwrap()
+                .open()
+                .unwrap();
             holdings.close(at(2), grant(1).id, grant(1).writer, Writes::Unfinished).unwrap();
             holdings.close(at(2), grant(2).id, grant(1).writer, Writes::Drained).unwrap();
         }
-        let opening = holdings.arm(at(3), &grant(3), grant(3).writer, RailId::FIRST).unwrap();
+        let opening = holdings.arm(at(3), &grant(3), grant(3).writer, RailId::FIRST, Contents::Kept).unwrap();
         let refused = holdings.issue(at(3), &opening, opening.open()).unwrap_err().to_string();
         assert!(refused.contains("1 rest for up to") && refused.contains("widen the range"), "{refused}");
         tokio::time::advance(super::ports::COOLDOWN).await;
@@ -407,7 +479,7 @@ async fn a_write_that_is_stalled_on_one_rail_never_lands_after_its_slab_was_gran
         network.set(Faults { step_bytes: 1_000, ..Faults::default() });
         let memory = Memory::allocate(REGION_BYTES).unwrap();
         let (mut holdings, _) = begun_with(&rails(&network, ""), Arc::new(Released::new(true)), &memory);
-        let old = holdings.arm(at(1), &grant(1), grant(1).writer, RailId(1)).unwrap().open().unwrap();
+        let old = holdings.arm(at(1), &grant(1), grant(1).writer, RailId(1), Contents::Kept).unwrap().open().unwrap();
         assert_eq!((old.rail, &arm(&mut holdings, 1)), (RailId(1), &old), "a repeated Arm keeps the rail");
         let old_address = FabricAddress::from_bytes(&old.address).unwrap();
         network.hold(&old_address);
@@ -439,6 +511,42 @@ fn an_epoch_ends_on_every_rail_and_a_reader_that_comes_too_late_joins_none() {
     assert!(holdings.reader(REGION.index, RailId(1)).is_none());
 }
 
+#[tokio::test]
+async fn the_key_of_the_staging_area_ends_with_the_epoch_on_every_rail() {
+    let network = FakeNetwork::new(1).unwrap();
+    let rails = rails(&network, "");
+    let memory = Memory::allocate(REGION_BYTES).unwrap();
+    let staging = Memory::allocate(SLAB_BYTES).unwrap();
+    let open = |rail| rails.get(rail).unwrap().readers.open(&memory, None).unwrap();
+    let read = async |address: FabricAddress, remote: RemoteSpan| {
+        let endpoint = Endpoint::open(config(&network)).unwrap();
+        let landed = Memory::allocate(SLAB_BYTES).unwrap();
+        let local = Arc::new(endpoint.register(&landed, 0..SLAB_BYTES, Access::Local, None).unwrap());
+        let local = LocalSpan::new(&local, 0..SLAB_BYTES).unwrap();
+        let peer = endpoint.connect(&address).unwrap();
+        endpoint.read(&peer, local, remote, Instant::now() + Duration::from_secs(30)).await
+    };
+    let (mut holdings, _) = begun_on(&rails, &memory);
+    holdings.join_epoch(REGION.index, RailId(1), open(RailId(1)));
+    let mut old_keys = Vec::new();
+    for rail in [RailId::FIRST, RailId(1)] {
+        let reader = holdings.reader(REGION.index, rail).unwrap();
+        reader.register_staging(&staging).unwrap();
+        let access = reader.staging_access(rail).unwrap();
+        let remote = RemoteSpan { address: access.base, key: access.key, len: SLAB_BYTES as u64 };
+        read(access.address, remote).await.unwrap();
+        // The reader stays registered, as it does until the store has dropped it.
+        old_keys.push((rail, remote, reader));
+    }
+    holdings.end_epoch(REGION.index, INCARNATION).unwrap();
+    for (rail, remote, _) in &old_keys {
+        let next = open(*rail);
+        next.register_staging(&staging).unwrap();
+        let refused = read(next.address(), *remote).await;
+        assert!(matches!(refused, Err(OperationError::Failed { .. })), "{refused:?}");
+    }
+}
+
 #[test]
 fn a_slow_card_releases_no_memory_while_the_holdings_change() {
     let network = FakeNetwork::of_cards(1).unwrap();
@@ -449,7 +557,7 @@ fn a_slow_card_releases_no_memory_while_the_holdings_change() {
     let pinning = Duration::from_secs(60);
     network.set(Faults { pinning, ..Faults::default() });
     let began = Instant::now();
-    holdings.arm(at(2), &grant(2), grant(2).writer, RailId::FIRST).unwrap();
+    holdings.arm(at(2), &grant(2), grant(2).writer, RailId::FIRST, Contents::Kept).unwrap();
     holdings.void_all(at(3));
     assert!(began.elapsed() < pinning);
     network.set(Faults::default());

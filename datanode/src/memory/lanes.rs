@@ -16,6 +16,7 @@ use crate::{
         ports::Ports,
         rails::Rails,
         released::Released,
+        zeroing::Zeroing,
     },
 };
 use quarry_fabric::{Access, Endpoint, FabricError, Memory, Registration};
@@ -94,11 +95,17 @@ pub(crate) struct Opening {
     pub(crate) grant: GrantId,
     endpoint: Arc<LaneEndpoint>,
     slab: Arc<Slab>,
+    /// Set until a limited writer has its key.
+    pub(crate) zeroing: Option<Arc<Zeroing>>,
 }
 
 impl Opening {
     /// Opens the lane and registers the slab under a random key, or waits for the call that does.
     pub(crate) fn open(&self) -> Result<WriteRegion, FabricError> {
+        // This comes first, because a card may repeat a key that the writer already has.
+        if let Some(zeroing) = &self.zeroing {
+            zeroing.run()?;
+        }
         let LaneEndpoint { rail, ports, poller, opened } = &*self.endpoint;
         let Slab { memory, span, registered } = &*self.slab;
         let endpoint = opened.get_or_init(|| {
@@ -183,7 +190,8 @@ impl Lanes {
     /// The write region of `grant`, unless it or its lane is closed.
     pub(crate) fn opening(&self, lane: LaneId, grant: GrantId) -> Option<Opening> {
         let on = self.open.get(&lane)?;
-        Some(Opening { lane, grant, endpoint: Arc::clone(&on.endpoint), slab: Arc::clone(on.writes.get(&grant)?) })
+        let slab = Arc::clone(on.writes.get(&grant)?);
+        Some(Opening { lane, grant, endpoint: Arc::clone(&on.endpoint), slab, zeroing: None })
     }
 }
 

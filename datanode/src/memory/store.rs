@@ -5,7 +5,8 @@
 //!
 //! The store makes no network calls. It wakes the task of a region (`regions`) when the region needs a new incarnation
 //! or read key. The holdings lock is never held across an `await` or while the registration is updated.
-//! Nor is it held while a slab or a region is registered or released, which takes a card milliseconds to seconds.
+//! Nor is it held while a slab is zeroed, or while memory is registered or released, which takes a card milliseconds to
+//! seconds.
 
 use crate::{
     calls::refusals,
@@ -20,6 +21,7 @@ use crate::{
         readers::{Reader, StagingAccess},
         released::Released,
         rotations::{Rotated, Rotations},
+        zeroing::Contents,
     },
 };
 use parking_lot::{Mutex, MutexGuard};
@@ -38,7 +40,7 @@ use std::{
     time::Duration,
 };
 use tokio::{
-    sync::{Notify, watch},
+    sync::{Notify, oneshot, watch},
     time::{Instant, MissedTickBehavior, interval, timeout_at},
 };
 
@@ -124,15 +126,18 @@ impl Store {
         grant: &Arc<Grant>,
         writer: WriterId,
         rails: &[u32],
+        contents: Contents,
         journal: &Journal,
     ) -> Result<WriteRegion, ArmError> {
-        let opening = self.lock().reserve_and_arm(self.now(), grant, writer, self.rails.choose(rails), journal)?;
+        let rail = self.rails.choose(rails);
+        let opening = self.lock().reserve_and_arm(self.now(), grant, writer, rail, contents, journal)?;
+        let must_zero = opening.zeroing.is_some();
         let store = Arc::clone(self);
-        self.registering(move || {
+        let open = move || {
             let opened = opening.open();
             store.lock().issue(store.now(), &opening, opened)
-        })
-        .await
+        };
+        if must_zero { self.on_blocking_thread(open).await } else { self.registering(open).await }
     }
 
     /// Closes a claim for its writer. Its key is invalid on return.
@@ -261,12 +266,12 @@ impl Store {
 
     /// Runs `work`, which registers memory. A card needs a blocking thread for that. Over TCP it is fast, and runs
     /// here.
-    ///
-    /// Unused registrations are released first, because they count against the limit of locked memory.
     async fn registering<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
-        if !self.rails.has_card() {
-            return work();
-        }
+        if self.rails.has_card() { self.on_blocking_thread(work).await } else { work() }
+    }
+
+    /// Releases unused registrations before `work`, because they count against the limit of locked memory.
+    async fn on_blocking_thread<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
         let released = Arc::clone(&self.released);
         let work = move || {
             released.flush();
@@ -350,6 +355,22 @@ impl Store {
         self.void(&old, None);
     }
 
+    /// Requests new read keys for `regions`. The rotations go on if the caller drops the receivers.
+    pub(crate) fn request_rotations<'a>(
+        &self,
+        regions: impl IntoIterator<Item = &'a RegionHandle>,
+        why: &str,
+    ) -> Vec<(RegionId, oneshot::Receiver<Rotated>)> {
+        let mut done = Vec::new();
+        for region in regions {
+            tracing::info!(region = %region.id, why, "read key rotation requested");
+            done.push((region.id, region.rotations.request()));
+        }
+        // Wake the tasks only after all requests are queued, so that the shared endpoints close only once.
+        self.wake_regions();
+        done
+    }
+
     /// Requests new read keys and waits until the directory has stored their records.
     pub(crate) async fn rotate_read_keys(
         &self,
@@ -363,13 +384,7 @@ impl Store {
             let expected = format_args!("0 to {}", self.regions.len() - 1);
             return Err(Refusal::malformed("region", expected, request.region.unwrap_or_default()));
         }
-        let mut done = Vec::with_capacity(handles.len());
-        for handle in handles {
-            tracing::info!(region = %handle.id, why = request.why, "read key rotation requested");
-            done.push((handle.id, handle.rotations.request()));
-        }
-        // Wake the tasks only after all requests are queued, so that the shared endpoints close only once.
-        self.wake_regions();
+        let done = self.request_rotations(handles, &request.why);
         let mut regions = Vec::with_capacity(done.len());
         for (region, done) in done {
             let Ok(Ok(Rotated { incarnation, epoch })) = timeout_at(deadline, done).await else {

@@ -48,6 +48,8 @@ mod staging;
 mod tier;
 #[cfg(test)]
 mod voter;
+#[cfg(test)]
+mod zeroing;
 
 use std::{collections::HashSet, hash::Hash};
 
