@@ -1,6 +1,6 @@
 //! What the node knows of the cluster, and its calls to the meta nodes.
 //!
-//! `view` holds keys and addresses, and `meta_client` makes the calls. `revoked` keeps revoked credentials across
+//! `view` holds keys and addresses, and `meta_client` makes the calls. `revoked` keeps revocations across
 //! restarts.
 
 pub(crate) mod identity;
@@ -9,3 +9,4 @@ pub(crate) mod names;
 pub(crate) mod registration;
 pub(crate) mod revoked;
 pub(crate) mod view;
+mod withholding;

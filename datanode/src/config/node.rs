@@ -146,8 +146,8 @@ pub struct DataNodeConfig {
     pub congestion_control: Option<quarry_fabric::CongestionControl>,
     /// Time between two heartbeats to each meta node.
     pub heartbeat: Duration,
-    /// Read key rotation interval, with 10% jitter. With `None`, keys rotate only on request.
-    pub rotate_every: Option<Duration>,
+    /// Read key rotation interval, with 10% jitter.
+    pub rotate_every: Duration,
     /// Maximum number of open lanes on each rail. Additional writers share lanes.
     pub lanes_max: usize,
     /// `host:port` of this process's metrics server, if any. Reported by `NodeStatus`.
@@ -195,10 +195,8 @@ impl DataNodeConfig {
         if !(HEARTBEAT_MIN..=HEARTBEAT_MAX).contains(&self.heartbeat) {
             return invalid("heartbeat", "10 ms to 60 s", format!("{:?}", self.heartbeat));
         }
-        if let Some(every) = self.rotate_every
-            && !(ROTATE_EVERY_MIN..=ROTATE_EVERY_MAX).contains(&every)
-        {
-            return invalid("rotate_every", "1 s to 366 days", format!("{every:?}"));
+        if !(ROTATE_EVERY_MIN..=ROTATE_EVERY_MAX).contains(&self.rotate_every) {
+            return invalid("rotate_every", "1 s to 366 days", format!("{:?}", self.rotate_every));
         }
         if !(1..=LANES_MAX).contains(&self.lanes_max) {
             return invalid("lanes_max", "1 to 256", self.lanes_max.to_string());

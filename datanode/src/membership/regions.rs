@@ -46,8 +46,8 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_
 /// Registers regions with the directory and rotates their read keys. Runs as one task per region.
 pub(crate) struct Registrar {
     identity: Identity,
-    /// Lifetime of a read key. With `None`, keys rotate only on request.
-    key_lifetime: Option<Duration>,
+    /// Lifetime of a read key.
+    key_lifetime: Duration,
     /// Why the read endpoints were last rotated.
     last_cause: Mutex<Cause>,
     store: Arc<Store>,
@@ -59,13 +59,13 @@ pub(crate) struct Registrar {
 impl Registrar {
     pub(crate) fn new(
         identity: Identity,
-        rotate_every: Option<Duration>,
+        rotate_every: Duration,
         store: Arc<Store>,
         journal: Journal,
         cluster: Arc<ClusterSync>,
         meters: Arc<Meters>,
     ) -> Self {
-        let key_lifetime = rotate_every.map(|every| rotations::lifetime(every, entropy::key()));
+        let key_lifetime = rotations::lifetime(rotate_every, entropy::key());
         Self { identity, key_lifetime, last_cause: Mutex::new(Cause::Command), store, journal, cluster, meters }
     }
 
@@ -124,7 +124,7 @@ impl Registrar {
 
     /// Waits until the region needs a new key. Returns `None` if the incarnation ends first.
     async fn wait_for_rotation(&self, region: &RegionHandle, incarnation: Incarnation) -> Option<Cause> {
-        let due = self.key_lifetime.map(|lifetime| Instant::now() + lifetime);
+        let due = Instant::now() + self.key_lifetime;
         loop {
             if !self.store.lock().incarnations().contains(&(region.id, incarnation)) {
                 return None;
@@ -138,9 +138,7 @@ impl Registrar {
             }
             tokio::select! {
                 () = region.wake.notified() => {}
-                () = async { sleep_until(due.expect("only with a schedule")).await }, if due.is_some() => {
-                    return Some(Cause::Schedule);
-                }
+                () = sleep_until(due) => return Some(Cause::Schedule),
             }
         }
     }
@@ -175,6 +173,7 @@ impl Registrar {
             instance: self.identity.instance,
             blank_journal: self.journal.status().is_blank,
             starting: !self.store.registration().borrow().has_registered,
+            revocations: self.cluster.view().revocations().map(|list| list.encode().into()).unwrap_or_default(),
         };
         let metas = self.cluster.metas();
         let call = metas.call_leader(DIRECTORY, rpc::register_region(&request), Instant::now() + CALL_TIMEOUT);
@@ -188,6 +187,7 @@ impl Registrar {
         if !self.cluster.see_generation(Generation(reply.generation)) {
             return Err("a meta node replied with a stale generation".to_owned());
         }
+        self.cluster.see_withholding(Generation(reply.generation), reply.withholds_keys);
         let incarnation = convert::required("incarnation", reply.incarnation).map_err(|error| error.to_string())?;
         let begun = self.store.begin(region, Incarnation::from(incarnation)).await;
         begun.map(|record| self.cluster.view().sign(record)).map_err(|error| error.to_string())

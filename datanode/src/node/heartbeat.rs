@@ -175,6 +175,7 @@ impl Heartbeats {
             )));
         }
         self.record_reply(address, Membership::Accepted);
+        self.cluster.see_withholding(Generation(reply.generation), reply.withholds_keys);
         self.cluster.metas().learn_leaders(&reply.groups);
         if let Some(tier) = &self.tier {
             tier.record_reply(&reply);

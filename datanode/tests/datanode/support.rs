@@ -152,6 +152,8 @@ pub(crate) struct FakeMetaState {
     /// Refuses every heartbeat as coming from a forgotten node.
     pub(crate) reports_forgotten: bool,
     pub(crate) rejects_records: bool,
+    /// Whether the cluster has the state version of release 0.4.0, in which limited clients get read keys.
+    pub(crate) is_upgrading: bool,
     incarnations: BTreeMap<RegionId, (Incarnation, Bytes)>,
     nodes: BTreeMap<NodeId, String>,
     certificates: Vec<Signed<Certificate>>,
@@ -232,6 +234,7 @@ impl FakeMetaState {
             at: Some(self.feed().into()),
             certificates: self.certificates.iter().map(|signed| signed.encode().into()).collect(),
             records: self.records.values().map(|signed| signed.encode().into()).collect(),
+            keyless_records: Vec::new(),
             namespaces: Vec::new(),
             deleted_namespaces: Vec::new(),
             revocations: self.revocations.clone(),
@@ -398,6 +401,7 @@ impl Registry for FakeMetaService {
             incarnation: Some(incarnation.into()),
             cluster: Bytes::copy_from_slice(&CLUSTER.0),
             generation: state.generation,
+            withholds_keys: !state.is_upgrading,
         }))
     }
     async fn record_region(&self, request: Request<v1::RecordRegionRequest>) -> Reply<v1::RecordRegionReply> {
@@ -500,6 +504,7 @@ impl Registry for FakeMetaService {
             report_to: if state.orders.is_empty() { Vec::new() } else { vec![1] },
             spilled: Vec::new(),
             disk_usage: None,
+            withholds_keys: !state.is_upgrading,
         }))
     }
 }
@@ -538,7 +543,7 @@ pub(crate) fn config(meta: &FakeMeta, id: NodeId, folder: &std::path::Path) -> D
         congestion_control: None,
         provider: None,
         heartbeat: Duration::from_millis(20),
-        rotate_every: None,
+        rotate_every: Duration::from_hours(24),
         lanes_max: 256,
         admin_address: None,
     }

@@ -49,7 +49,7 @@ pub struct MetaFile {
     /// The HTTP admin port.
     #[serde(default)]
     pub admin: AdminSection,
-    /// The budget of the metadata.
+    /// The budget of the metadata, and its folder.
     #[serde(default, skip_serializing)]
     pub metadata: MetadataSection,
     /// The repair of lost copies.
@@ -129,7 +129,7 @@ pub struct NodeSection {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct LabelsSection {
-    /// The machine; empty if unspecified.
+    /// The machine. If it is empty, the node takes `boot-` and the start of the kernel's boot ID, except in a local cluster.
     pub host: String,
     /// A group of machines that fail together, such as a rack; empty if unspecified.
     pub zone: String,
@@ -284,10 +284,10 @@ pub struct FabricSection {
     pub congestion_control: Option<String>,
     /// Maximum number of open lanes on each rail. Further writers share lanes.
     pub lanes_max: usize,
-    /// Rotation interval of the regions' read keys, such as "24h", with 10% jitter. By default keys change only with
-    /// `raft-admin region rotate`.
-    #[serde(skip_serializing_if = "Option::is_none", with = "span")]
-    pub rotate_every: Option<Duration>,
+    /// Rotation interval of the read keys, with 10% jitter. A client whose certificate has expired can read the node's
+    /// memory until the next rotation.
+    #[serde(serialize_with = "span::serialize", deserialize_with = "span::required")]
+    pub rotate_every: Duration,
 }
 
 impl Default for FabricSection {
@@ -299,7 +299,7 @@ impl Default for FabricSection {
             provider: None,
             congestion_control: None,
             lanes_max: LANES_MAX,
-            rotate_every: None,
+            rotate_every: Duration::from_hours(24),
         }
     }
 }
@@ -309,12 +309,12 @@ pub(super) mod span {
     use serde::{Deserialize as _, Deserializer, Serializer, de::Error as _};
     use std::time::Duration;
 
-    #[expect(clippy::ref_option, reason = "serde passes a reference to the field")]
-    pub(super) fn serialize<S: Serializer>(span: &Option<Duration>, to: S) -> Result<S::Ok, S::Error> {
-        match span {
-            Some(span) => to.serialize_str(&humantime::format_duration(*span).to_string()),
-            None => to.serialize_none(),
-        }
+    pub(super) fn serialize<S: Serializer>(span: &Duration, to: S) -> Result<S::Ok, S::Error> {
+        to.serialize_str(&humantime::format_duration(*span).to_string())
+    }
+
+    pub(super) fn required<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
+        deserialize(from)?.ok_or_else(|| D::Error::custom("expected a duration such as \"24h\""))
     }
 
     pub(in crate::config) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Duration>, D::Error> {

@@ -331,7 +331,7 @@ fn encryption_takes_one_source_of_master_keys_from_the_file_or_the_environment()
 }
 
 #[test]
-fn scheduled_key_rotation_is_opt_in() {
+fn read_keys_rotate_daily_by_default() {
     in_jail(|jail| {
         let node = META.split("[raft]").next().unwrap_or_default();
         jail.create_file("data.toml", &(node.to_owned() + "[memory]\nregion_bytes = [1048576]\n"))?;
@@ -341,10 +341,11 @@ fn scheduled_key_rotation_is_opt_in() {
             flags.set(&format!("fabric.rotate_every={value}")).unwrap();
             load::<DataNodeFile>(&path, &flags).map(|file| file.fabric.rotate_every)
         };
-        assert_eq!(load::<DataNodeFile>(&path, &Overrides::default()).unwrap().fabric.rotate_every, None);
-        let day = every("24h").unwrap();
-        assert_eq!(day, Some(Duration::from_secs(24 * 3600)));
-        let section = FabricSection { rotate_every: day, ..FabricSection::default() };
+        let by_default = load::<DataNodeFile>(&path, &Overrides::default()).unwrap().fabric.rotate_every;
+        assert_eq!(by_default, Duration::from_hours(24));
+        let hour = every("1h").unwrap();
+        assert_eq!(hour, Duration::from_hours(1));
+        let section = FabricSection { rotate_every: hour, ..FabricSection::default() };
         let text = toml::to_string(&section).unwrap();
         assert_eq!(toml::from_str::<FabricSection>(&text).unwrap(), section);
         assert!(matches!(every("20ms"), Err(ConfigError::Value { key, .. }) if key == "fabric.rotate_every"));

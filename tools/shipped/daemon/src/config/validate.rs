@@ -184,10 +184,8 @@ impl ConfigFile for DataNodeFile {
                 return Some(InvalidSetting { key: "fabric.ports", expected, found: ports.clone() });
             }
         }
-        if let Some(every) = self.fabric.rotate_every
-            && !(ROTATE_EVERY_MIN..=ROTATE_EVERY_MAX).contains(&every)
-        {
-            let found = humantime::format_duration(every).to_string();
+        if !(ROTATE_EVERY_MIN..=ROTATE_EVERY_MAX).contains(&self.fabric.rotate_every) {
+            let found = humantime::format_duration(self.fabric.rotate_every).to_string();
             return Some(InvalidSetting { key: "fabric.rotate_every", expected: "1s to 366days".to_owned(), found });
         }
         if let Err(error) = self.limits.check() {
