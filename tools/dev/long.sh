@@ -17,12 +17,13 @@ programs_of() {
     esac
 }
 
-# The tests of values, objects and adapters, but for those that examine one-sided reads or need an administrator.
+# The tests of values, objects and adapters, but for those that examine one-sided reads, need an administrator, or
+# send raw calls under their client's writer ID.
 limited() {
     step limited-values tools/suites pick e2e batches:: blocks:: drops:: eviction:: hints:: leased_hits:: leases:: moves:: \
         pins:: shards:: tier:: values:: versions::
     step limited-durable tools/suites run durable --skip={history::,upgrade::,metrics_stop_growing_}
-    step limited-objects tools/suites run objects --skip={eight_readers_share_,a_page_that_outlasts_its_ticket_} \
+    step limited-objects tools/suites run objects --skip={eight_readers_share_,a_page_that_outlasts_its_ticket_,an_abort_after_the_publish_} \
         --skip={a_folder_stays_in_the_cluster_,a_conditional_delete_spares_,conditions_hold_also_for_,a_restored_shard_finds_}
     step limited-python tools/test-python --installed tests/test_{values,objects,multipart,blocks,buffers,asyncio}.py tests/engines \
         --deselect=tests/test_values.py::test_exist_ok_ \
