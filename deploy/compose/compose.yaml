@@ -13,7 +13,7 @@ name: quarry
 x-node: &node
   image: ${QUARRY_IMAGE:-localhost/quarry:latest}
   restart: unless-stopped
-  # A drain takes 10 s at most.
+  # A node stops within 10 s, and a data node drains for up to 15 s before that.
   stop_grace_period: 30s
   stop_signal: SIGTERM
   read_only: true

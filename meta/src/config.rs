@@ -58,6 +58,9 @@ pub struct MetaConfig {
     pub eviction: Watermarks,
     /// The bytes of metadata that this node can hold; `None` for no limit. The smallest budget among the voters counts.
     pub metadata_budget: Option<u64>,
+    /// Whether a reboot or the removal of a container would take the folder. New durable data needs a majority of voters
+    /// whose folders last.
+    pub is_volatile: bool,
     /// Interval between compaction rounds of a shard. A round moves at most 16 MiB of slots.
     pub compact_every: Duration,
     /// Timeout of calls that specify none.
@@ -104,6 +107,7 @@ impl MetaConfig {
             node_silence: Duration::from_secs(10),
             eviction: Watermarks::default(),
             metadata_budget: None,
+            is_volatile: false,
             compact_every: Duration::from_secs(1),
             call_deadline: Duration::from_secs(10),
             drain: Duration::from_secs(10),

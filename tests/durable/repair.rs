@@ -5,7 +5,7 @@ use crate::support::{
     wait_for_pages, wait_until_replicated,
 };
 use quarry_client::{Availability, CallError, GetError, Namespace, Options, PutError, PutMode};
-use quarry_tests::{Signal, TestCluster, seed::pattern, soon, wait::TIMEOUT};
+use quarry_tests::{Signal, TestCluster, cluster::small, seed::pattern, soon, wait::TIMEOUT};
 use std::time::Duration;
 
 const BYTES: usize = 20_000;
@@ -158,9 +158,10 @@ async fn copies_that_were_put_on_one_host_degrade_the_cluster_until_repair_has_s
     cluster.configure(THIRD, "labels.host", "b").unwrap();
     cluster.kill(THIRD, Signal::TERM).await.unwrap();
     cluster.start(TIMEOUT).await.unwrap();
+    let finding = "40 durable values with copies on one host or in one zone: repair is off";
     soon("health counts the values", async || {
         let health = cluster.raft_admin(&["health"]).await;
-        (health.code != Some(0) && health.stdout.contains("40 durable values with copies on one host")).then_some(())
+        (health.code != Some(0) && health.stdout.contains(finding)).then_some(())
     })
     .await;
 
@@ -176,4 +177,36 @@ async fn copies_that_were_put_on_one_host_degrade_the_cluster_until_repair_has_s
         cluster.kill(node, Signal::KILL).await.unwrap();
     }
     assert_values(&values, 0..VALUES, BYTES).await;
+}
+
+#[tokio::test]
+async fn data_nodes_without_a_host_label_find_their_machine_and_drain_at_a_stop() {
+    // With a cluster file of their own, the nodes do not have the defaults of a local cluster.
+    let elsewhere = tempfile::tempdir().unwrap();
+    let file = elsewhere.path().join("cluster.toml");
+    let mut cluster = TestCluster::start_prepared(
+        |spec| small(spec, 3, 32 << 20),
+        |local| {
+            std::fs::copy(local.cluster_file(), &file).unwrap();
+            for node in [FIRST, SECOND] {
+                local.configure(node, "node.cluster", &format!("{file:?}")).unwrap();
+                local.configure(node, "journal.allow_volatile", "true").unwrap();
+            }
+            local.configure(THIRD, "labels.host", "b").unwrap();
+        },
+    )
+    .await;
+    let listed = cluster.raft_admin(&["node", "list"]).await.expect_success();
+    let hosts: Vec<_> =
+        listed["data_nodes"].as_array().unwrap().iter().map(|it| it["host"].as_str().unwrap()).collect();
+    assert!(hosts[0].starts_with("boot-") && hosts[0] == hosts[1], "{hosts:?}");
+    let (client, values) = durable(&cluster, 2).await;
+    put_all(&values, 0..VALUES, BYTES).await;
+    client.close().await.unwrap();
+
+    cluster.kill(FIRST, Signal::TERM).await.unwrap();
+    let log = std::fs::read_to_string(cluster.log_file(FIRST)).unwrap();
+    assert!(log.contains("moves its cache values to other nodes before it stops"), "{log}");
+    cluster.kill(SECOND, Signal::KILL).await.unwrap();
+    assert_values(&cluster.client().await.namespace(&values.info().name).await.unwrap(), 0..VALUES, BYTES).await;
 }

@@ -14,7 +14,7 @@ pub struct JournalConfig {
     pub scrub_bytes_per_second: u64,
     /// The memory from which clients read pages of the journal and of origins by RDMA. With 0, they are streamed.
     pub staging_bytes: u64,
-    /// Whether a power cut would empty the folder. The journal then serves its pages, but accepts no new ones.
+    /// Whether a reboot or the removal of a container would take the folder. The journal then accepts no new pages.
     pub is_volatile: bool,
 }
 

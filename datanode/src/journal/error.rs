@@ -18,8 +18,11 @@ pub enum JournalError {
     /// A write or sync failed. Reads continue.
     #[error("the journal accepts no writes until the node restarts: {0}")]
     Failed(String),
-    /// A power cut would empty the folder. Reads continue.
-    #[error("the journal is on a file system in memory: move node.data_dir to a disk, or set journal.allow_volatile")]
+    /// The folder does not last. Reads continue.
+    #[error(
+        "the journal is in memory or in a container's own layer: move node.data_dir to a disk or volume, or set \
+         journal.allow_volatile"
+    )]
     Volatile,
     /// A payload differs from its checksum, or from the page that the journal holds under the same name.
     #[error("the payload does not match the page's length and checksum")]

@@ -39,7 +39,6 @@ mod tests;
 
 pub use config::JournalConfig;
 pub use contents::{Contents, Health, Scrubbed, Status};
-pub use disk::folder::is_in_memory;
 pub(crate) use disk::folder::{Folder, space_of};
 #[cfg(any(test, feature = "sim"))]
 pub use disk::sim::SimDisk;

@@ -2,7 +2,7 @@
 //!
 //! | module | responsibility |
 //! | --- | --- |
-//! | `voters` | finding the smallest budget, and full disks, among the voters |
+//! | `voters` | finding the smallest budget, full disks and volatile folders among the voters |
 //! | `evictor` | evicting the cached records of namespaces at their limit |
 //! | `status` | what health learns of the budget |
 

@@ -1,4 +1,4 @@
-//! Asks the voters what they have room for, and passes the result to each shard's admission.
+//! Asks the voters what they have room for and whether their folders last, and passes the result to each shard's admission.
 //!
 //! Every node asks, so a new leader knows the limits at once. A silent voter keeps its budget, because it must hold the
 //! state when it returns. Its full disk no longer counts, or a dead node would stop all writes.
@@ -7,7 +7,10 @@ use crate::{
     config::MetaConfig,
     groups::Groups,
     members::silences::Peers,
-    shard::admission::{Limits, Share},
+    shard::{
+        admission::{Limits, Share},
+        volatility::Volatility,
+    },
 };
 use futures::future::join_all;
 use quarry_meta_state::shard::metadata::Budget;
@@ -21,7 +24,11 @@ const PERIOD: Duration = Duration::from_secs(1);
 
 /// What this node reports to its peers.
 pub(crate) fn own_capacity(config: &MetaConfig, host: &Host) -> v1::MetaCapacity {
-    v1::MetaCapacity { budget_bytes: config.metadata_budget, is_disk_full: host.disk_space().level == DiskLevel::Full }
+    v1::MetaCapacity {
+        budget_bytes: config.metadata_budget,
+        is_disk_full: host.disk_space().level == DiskLevel::Full,
+        is_volatile: config.is_volatile,
+    }
 }
 
 /// The task that follows the voters' capacities.
@@ -29,7 +36,7 @@ pub(crate) struct Voters {
     config: Arc<MetaConfig>,
     host: Host,
     groups: Arc<Groups>,
-    /// The last report of each other voter.
+    /// The last report of each other voter that has replied.
     reports: BTreeMap<NodeId, v1::MetaCapacity>,
 }
 
@@ -60,10 +67,10 @@ impl Voters {
             (node, peers.silences(node, member.addr).await)
         });
         for (node, reply) in join_all(calls).await {
-            let report = self.reports.entry(node).or_default();
-            match reply {
-                Some(reply) => *report = reply.capacity.unwrap_or_default(),
-                None => report.is_disk_full = false,
+            if let Some(reply) = reply {
+                self.reports.insert(node, reply.capacity.unwrap_or_default());
+            } else if let Some(report) = self.reports.get_mut(&node) {
+                report.is_disk_full = false;
             }
         }
     }
@@ -73,7 +80,10 @@ impl Voters {
         reports.insert(self.config.node, own_capacity(&self.config, &self.host));
         let smallest = reports.iter().filter_map(|(node, report)| Some((report.budget_bytes?, *node))).min();
         let shards = u64::from(self.groups.shard_count());
+        let members = self.groups.directory.group.status().members;
+        let voters = members.values().filter(|member| member.voter).count();
         let limits = Limits {
+            volatility: Volatility::of(voters, reports.iter().map(|(node, report)| (*node, report.is_volatile))),
             share: smallest.map(|(bytes, voter)| Share { budget: Budget(bytes / shards), voter }),
             full_disk: reports.iter().find(|(_, report)| report.is_disk_full).map(|(node, _)| *node),
             may_evict: self.config.eviction.low > 0,

@@ -120,6 +120,7 @@ impl StatusReporter {
             draining: self.host.is_draining(),
             metadata: self.groups.shards.iter().filter_map(budget::status).map(previous_release::enforced).collect(),
             impairments: self.health.impairments(),
+            is_volatile: self.config.is_volatile,
             disk_warning: disk_warning(self.config.node, self.host.disk_space()),
             durable: self
                 .groups
@@ -167,11 +168,18 @@ impl StatusReporter {
         } else {
             None
         };
+        let crowded = state.crowded_values();
+        let separation = if crowded > 0 {
+            Some(repair::separation_outlook(self.repair, &self.groups, &self.liveness, state))
+        } else {
+            None
+        };
         Some(v1::DurableStatus {
             shard: state.id().0,
             values: census.values,
             under_replicated: census.under_replicated,
-            crowded: state.crowded_values(),
+            crowded,
+            separation: separation.unwrap_or_default().into(),
             waiting: census.waiting,
             lost: census.lost,
             orphans: census.orphans,

@@ -3,7 +3,10 @@
 //! Whatever finishes admitted work or protects data never comes here: commits, publishes, repair, drains and uploads.
 //! [`Account`] has the rules of the budget, and `budget/voters.rs` supplies the [`Limits`].
 
-use super::turns::{Queue, Turns};
+use super::{
+    turns::{Queue, Turns},
+    volatility::Volatility,
+};
 use crate::{
     calls::refusals::{RETRY, not_ready},
     replica::hosted::Hosted,
@@ -18,6 +21,7 @@ use quarry_meta_state::{
 };
 use quarry_proto::{refusal::Refusal, v1};
 use quarry_wire::{
+    grant::Class,
     ids::{NamespaceId, NodeId},
     limits::SLOTS_PER_SLAB_MAX,
     units::{SlotCount, SlotSize, millis},
@@ -47,6 +51,7 @@ pub(crate) struct Limits {
     pub(crate) share: Option<Share>,
     /// A voter whose disk is almost full.
     pub(crate) full_disk: Option<NodeId>,
+    pub(crate) volatility: Volatility,
     pub(crate) may_evict: bool,
 }
 
@@ -152,6 +157,7 @@ impl Admitter {
     /// Admits any request but a grant, after its pause if it is paced.
     pub(crate) async fn admit(&self, namespace: NamespaceId, growth: Growth, deadline: Instant) -> Result<(), Refusal> {
         if matches!(growth, Growth::Object) {
+            self.limits().volatility.admit()?;
             self.check_disks()?;
         }
         let Some(account) = self.account(namespace) else { return Ok(()) };
@@ -193,6 +199,11 @@ impl Admitter {
         slots: SlotCount,
         deadline: Instant,
     ) -> Result<AdmittedGrant<'_>, Refusal> {
+        if let Err(refusal) = self.limits().volatility.admit()
+            && self.replica.read(|state| state.namespace(namespace).is_some_and(|it| it.policy.class == Class::Durable))
+        {
+            return Err(refusal);
+        }
         self.check_disks()?;
         let mut admitted = AdmittedGrant { slots, bytes: 0, admitter: self };
         let Some(account) = self.account(namespace) else { return Ok(admitted) };

@@ -7,6 +7,7 @@
 //! | `hosted_shard` | the replica and all the parts below |
 //! | `read_leases`, `slab_leases`, `recent` | granting leases, and recording them by slab and by value |
 //! | `admission`, `turns` | which requests the metadata budget and the disks have room for, and when |
+//! | `volatility` | whether the voters' folders would keep new durable data |
 //! | `catalog` | telling the shard about namespaces of durable values and of objects |
 //! | `suspend` | whether a read may rely on the leader lease |
 //! | `tree` | the Merkle trees from which descriptors get their paths |
@@ -43,5 +44,6 @@ pub(crate) mod suspend;
 pub(crate) mod tier;
 pub(crate) mod tree;
 mod turns;
+pub(crate) mod volatility;
 
 pub(crate) use hosted_shard::{HostedShard, VICTIMS_MAX};

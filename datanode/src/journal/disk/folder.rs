@@ -175,22 +175,10 @@ fn check_same(open: &File, path: &Path) -> io::Result<()> {
     }
 }
 
-fn nearest_existing(dir: &Path) -> &Path {
-    dir.ancestors().find(|dir| dir.exists()).unwrap_or_else(|| Path::new("."))
-}
-
-/// Whether the file system that holds `dir`, or would hold it, is tmpfs or ramfs.
-#[must_use]
-pub fn is_in_memory(dir: &Path) -> bool {
-    const TMPFS_MAGIC: i128 = 0x0102_1994;
-    const RAMFS_MAGIC: i128 = 0x8584_58f6;
-    // If the folder cannot be examined, opening the journal fails with a better message.
-    rustix::fs::statfs(nearest_existing(dir)).is_ok_and(|it| matches!(i128::from(it.f_type), TMPFS_MAGIC | RAMFS_MAGIC))
-}
-
 /// The size of the file system that holds `dir`, or would hold it.
 pub(crate) fn space_of(dir: &Path) -> io::Result<DiskSpace> {
-    let found = rustix::fs::statvfs(nearest_existing(dir))?;
+    let existing = dir.ancestors().find(|dir| dir.exists()).unwrap_or_else(|| Path::new("."));
+    let found = rustix::fs::statvfs(existing)?;
     // File systems without a size limit report no blocks.
     let bytes = |blocks: u64| if found.f_blocks == 0 { u64::MAX } else { blocks.saturating_mul(found.f_frsize) };
     Ok(DiskSpace { total_bytes: bytes(found.f_blocks), available_bytes: bytes(found.f_bavail) })

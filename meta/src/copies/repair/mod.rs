@@ -18,4 +18,4 @@ mod job;
 mod planner;
 mod schedule;
 
-pub(crate) use planner::{RepairPlanner, is_possible, outlook};
+pub(crate) use planner::{RepairPlanner, is_possible, outlook, separation_outlook};

@@ -268,6 +268,22 @@ pub(crate) fn outlook(config: RepairConfig, groups: &Groups, liveness: &NodeLive
     }
 }
 
+/// Whether repair can separate the crowded copies of `state`. May scan its values.
+pub(crate) fn separation_outlook(
+    config: RepairConfig,
+    groups: &Groups,
+    liveness: &NodeLiveness,
+    state: &Shard,
+) -> Repair {
+    if config.bytes_per_second == 0 {
+        Repair::Off
+    } else if state.can_separate(balance::journals(groups, liveness, &limits(groups, liveness).avoid)) {
+        Repair::Possible
+    } else {
+        Repair::NoTarget
+    }
+}
+
 /// The nodes to avoid and each journal's free space, according to heartbeats.
 fn limits(groups: &Groups, liveness: &NodeLiveness) -> RepairLimits {
     // Subtract the record overhead: the planner counts only frame bytes, and would otherwise keep choosing a nearly

@@ -152,7 +152,9 @@ fn reason(node: NodeId, report: &JournalReport) -> String {
             format!("the journal of {node} has failed, check its disk and restart it: {:.200}", status.fault)
         }
         JournalReport::Status(status) if status.is_volatile => {
-            format!("the journal of {node} is on a file system in memory, move node.data_dir to a disk")
+            format!(
+                "the journal of {node} is in memory or in a container's own layer, move node.data_dir to a disk or volume"
+            )
         }
         JournalReport::Status(_) => {
             format!("the journal of {node} is full, raise journal.size, free its file system or add data nodes")

@@ -13,6 +13,8 @@ use std::collections::{BTreeMap, BTreeSet};
 const JOINING_PER_GRANT: u64 = 256;
 /// A journal with less room than this is nearly full. The alert `QuarryJournalNearlyFull` uses the same share.
 const ROOM_PERCENT_MIN: u64 = 10;
+/// The most journals that one finding names. Each also has a warning of its own.
+const OBSTACLES_MAX: usize = 8;
 
 /// One shard's durable values, as its most advanced replica reports them. A replica with witnesses takes precedence, so
 /// that a rollback is never hidden.
@@ -53,6 +55,7 @@ impl<'a> DurableShard<'a> {
 pub fn problems(shards: &[DurableShard<'_>], nodes: &[v1::DataNodeStatus]) -> Vec<String> {
     let sum = |of: fn(&DurableShard<'_>) -> u64| shards.iter().map(of).sum::<u64>();
     let repair = format!("with too few copies: {}", repair_advice(shards));
+    let separation = format!("with copies on one host or in one zone: {}", separation_advice(shards, nodes));
     let orphans = if shards.iter().any(|it| it.reply.generation == 1) {
         "left by an earlier cluster or by rolled-back meta folders: put the current folders back or restore a backup, or else adopt or discard each; see raft-admin orphan list"
     } else {
@@ -70,11 +73,7 @@ pub fn problems(shards: &[DurableShard<'_>], nodes: &[v1::DataNodeStatus]) -> Ve
             "waiting for a holder: start the missing data nodes on their own folders",
         ),
         (sum(|it| it.in_need_of_repair()), "durable value", repair.as_str()),
-        (
-            sum(|it| it.status.crowded),
-            "durable value",
-            "with copies on one host or in one zone: wait for repair, which needs journal space in another and repair.rate above 0",
-        ),
+        (sum(|it| it.status.crowded), "durable value", separation.as_str()),
         (sum(|it| it.status.orphans), "orphan", orphans),
     ];
     // The remedies for these counts would be wrong after a rollback.
@@ -115,6 +114,28 @@ fn repair_advice(shards: &[DurableShard<'_>]) -> &'static str {
     }
 }
 
+/// The advice for crowded values. If repair cannot move them, it names the journals that take no pages.
+fn separation_advice(shards: &[DurableShard<'_>], nodes: &[v1::DataNodeStatus]) -> String {
+    let has = |outlook| shards.iter().any(|it| it.status.separation() == outlook);
+    if has(Repair::Off) {
+        return "repair is off; set repair.rate above 0".to_owned();
+    }
+    if !has(Repair::NoTarget) {
+        return "wait for repair".to_owned();
+    }
+    let obstacles = journals(nodes).filter_map(|(node, it)| {
+        let obstacle = match it.state() {
+            _ if it.is_volatile => "volatile",
+            State::Slow => "slow",
+            _ if is_nearly_full(it) => "full",
+            _ => return None,
+        };
+        Some(format!("; the journal of data node {node} is {obstacle}"))
+    });
+    let advice = "repair cannot move them until a journal on another host or in another zone takes pages";
+    std::iter::once(advice.to_owned()).chain(obstacles.take(OBSTACLES_MAX)).collect()
+}
+
 /// The finding that shards have lost history.
 fn rollback(shards: &[DurableShard<'_>]) -> Option<String> {
     let witnesses: BTreeSet<u64> = shards.iter().flat_map(|it| &it.status.witnesses).copied().collect();
@@ -143,7 +164,7 @@ pub fn warnings(nodes: &[v1::DataNodeStatus]) -> Vec<String> {
         }
         if it.is_volatile {
             warnings.push(format!(
-                "{journal} is on a file system in memory, and takes no durable data: move node.data_dir to a disk"
+                "{journal} is in memory or in a container's own layer, and takes no durable data: move node.data_dir to a disk or volume"
             ));
         }
         if is_nearly_full(it) {
@@ -158,6 +179,18 @@ pub fn warnings(nodes: &[v1::DataNodeStatus]) -> Vec<String> {
         }
     }
     warnings
+}
+
+/// The finding that a meta node's folder does not last.
+pub(crate) fn volatile_folder(reply: &v1::StatusReply) -> Option<String> {
+    if !reply.is_volatile {
+        return None;
+    }
+    Some(format!(
+        "the folder of meta node {} is in memory or in a container's own layer, and the cluster takes durable data only \
+         while most voters have lasting folders: move node.data_dir to a disk or volume",
+        reply.node
+    ))
 }
 
 pub(crate) fn is_nearly_full(journal: &v1::JournalStatus) -> bool {
@@ -289,6 +322,21 @@ mod tests {
             let status = v1::DurableStatus { under_replicated: 3, repair: repair.into(), ..Default::default() };
             let found = problems(&DurableShard::all([&reply(1, 0, status)]), &[]);
             assert!(found.len() == 1 && found[0].contains(advice), "{found:?}");
+        }
+    }
+
+    #[test]
+    fn health_names_what_keeps_crowded_copies_together() {
+        let full = v1::JournalStatus { state: State::Writable.into(), capacity_bytes: 1_000, ..Default::default() };
+        let nodes = [v1::DataNodeStatus { node: 103, alive: true, journal: Some(full), ..Default::default() }];
+        for (separation, advice) in [
+            (Repair::Possible, "wait for repair"),
+            (Repair::NoTarget, "takes pages; the journal of data node 103 is full"),
+            (Repair::Off, "set repair.rate above 0"),
+        ] {
+            let status = v1::DurableStatus { crowded: 3, separation: separation.into(), ..Default::default() };
+            let found = problems(&DurableShard::all([&reply(1, 0, status)]), &nodes);
+            assert!(found.len() == 1 && found[0].ends_with(advice), "{found:?}");
         }
     }
 

@@ -135,6 +135,6 @@ pub fn has_files(folder: &Path) -> bool {
     }
 }
 
-fn nearest_existing(folder: &Path) -> &Path {
+pub(crate) fn nearest_existing(folder: &Path) -> &Path {
     folder.ancestors().find(|path| path.exists()).unwrap_or_else(|| Path::new("."))
 }

@@ -8,6 +8,7 @@ pub mod http;
 pub mod http_limits;
 pub mod local;
 pub mod logs;
+mod machine;
 mod meta_memory;
 pub mod metrics;
 mod page;

@@ -39,8 +39,12 @@ pub(crate) fn origin_folder_of(cluster_file: &Path) -> Option<PathBuf> {
     folder_of(cluster_file).map(|dir| dir.join(ORIGIN_FOLDER))
 }
 
-/// The folder of the local cluster that `cluster_file` belongs to, if there is one.
-pub(crate) fn folder_of(cluster_file: &Path) -> Option<PathBuf> {
+/// Whether `cluster_file` belongs to a local cluster.
+pub(crate) fn is_local(cluster_file: &Path) -> bool {
+    folder_of(cluster_file).is_some()
+}
+
+fn folder_of(cluster_file: &Path) -> Option<PathBuf> {
     let file = fs::canonicalize(cluster_file).ok()?;
     file.parent().filter(|dir| dir.join(LAYOUT_FILE).is_file()).map(Path::to_owned)
 }

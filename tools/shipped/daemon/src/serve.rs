@@ -3,11 +3,13 @@
 
 use crate::{
     args::{DaemonArgs, LogFormat},
-    config::{DataNodeFile, EncryptionSection, MetaFile, NodeSection, Overrides, TlsMode, TlsSection, load, ms},
+    config::{
+        DRAIN_TIMEOUT, DataNodeFile, EncryptionSection, MetaFile, NodeSection, Overrides, TlsMode, TlsSection, load, ms,
+    },
     descriptors, host_check,
     http::{AdminPort, META, Probe},
-    local::{die_with_parent, folder_of, origin_folder_of},
-    logs,
+    local::{die_with_parent, is_local, origin_folder_of},
+    logs, machine,
     meta_memory::MetaMemory,
     panics,
     service_manager::ServiceManager,
@@ -36,6 +38,7 @@ use std::{
     fs, io,
     path::{Path, PathBuf},
     sync::Arc,
+    time::Duration,
 };
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tracing::{info, warn};
@@ -53,6 +56,7 @@ pub async fn meta(args: &DaemonArgs, log_format: Option<LogFormat>) -> Result<()
     let (cluster, identity) = load_identity(&file.node, Role::Meta)?;
     let node = identity.node();
     let trust = trust(&file.tls, node, Role::Meta, &cluster)?;
+    let allows_volatile = file.metadata.allow_volatile.unwrap_or_else(|| is_local(&file.node.cluster));
     let mut config = MetaConfig::new(
         node,
         file.node.data_dir,
@@ -91,6 +95,13 @@ pub async fn meta(args: &DaemonArgs, log_format: Option<LogFormat>) -> Result<()
     let admin = AdminPort::open(META, node, file.admin.listen, &config.data_dir).await?;
     config.admin_address = Some(admin.advertised(config.advertise.as_deref()));
     let data_dir = config.data_dir.clone();
+    config.is_volatile = !allows_volatile && machine::is_volatile(&data_dir);
+    if config.is_volatile {
+        warn!(
+            "the folder is in memory or in a container's own layer, and durable data needs a majority of lasting ones: \
+             move node.data_dir to a disk or volume"
+        );
+    }
     let meta = MetaNode::start_with(config, repair.into(), objects.into(), reads.into())
         .await
         .map_err(|error| folder_failure(error, &data_dir))?;
@@ -155,8 +166,10 @@ pub async fn datanode(args: &DaemonArgs, log_format: Option<LogFormat>) -> Resul
         Some(name) => CongestionControl::named(name).map(Some).map_err(|it| format!("fabric.congestion_control: {it}")),
         None => CongestionControl::from_environment().map_err(|it| format!("{}: {it}", CongestionControl::VARIABLE)),
     };
-    let drain_timeout = file.cache.drain_timeout.unwrap_or_default();
-    let allows_volatile = journal.allow_volatile.unwrap_or_else(|| folder_of(&file.node.cluster).is_some());
+    // A local cluster is for trials, has one machine, and stops as a whole.
+    let is_local = is_local(&file.node.cluster);
+    let drain_timeout = file.cache.drain_timeout.unwrap_or(if is_local { Duration::ZERO } else { DRAIN_TIMEOUT });
+    let allows_volatile = journal.allow_volatile.unwrap_or(is_local);
     let mut config = DataNodeConfig {
         node,
         trust: trust.clone(),
@@ -210,6 +223,9 @@ pub async fn datanode(args: &DaemonArgs, log_format: Option<LogFormat>) -> Resul
         warn!("{why} (memory.region_bytes)");
     }
     descriptors::fit_data_node(&mut config.limits);
+    if config.labels.host.is_empty() && !is_local {
+        config.labels.host = machine::host_label();
+    }
     let mut service_manager = ServiceManager::starting();
     let admin = AdminPort::open("datanode", node, file.admin.listen, &config.data_dir).await?;
     config.admin_address = Some(admin.advertised(config.advertise.as_deref()));
@@ -219,9 +235,12 @@ pub async fn datanode(args: &DaemonArgs, log_format: Option<LogFormat>) -> Resul
         warn!(remedy, "the node cannot use all of its folder");
     }
     let mut journal = JournalConfig::from(journal);
-    journal.is_volatile = !allows_volatile && journal::is_in_memory(&data_dir.join(journal::FOLDER));
+    journal.is_volatile = !allows_volatile && machine::is_volatile(&data_dir.join(journal::FOLDER));
     if journal.is_volatile {
-        warn!("the journal is on a file system in memory, and takes no durable data: move node.data_dir to a disk");
+        warn!(
+            "the journal is in memory or in a container's own layer, and takes no durable data: move node.data_dir to \
+             a disk or volume"
+        );
     }
     let data_node = DataNode::start_with(config, journal, origin.into(), encryption.source())
         .await

@@ -18,13 +18,13 @@
 
 use super::{
     PlannedRepair, Report,
-    catalog::{Spread, key_of, record_bytes},
+    catalog::{Spread, Value, key_of, record_bytes},
     view::JournalView,
 };
 use crate::{
     Feature,
     directory::SharedDomain,
-    shard::{Shard, ShardCommand, Version9Command},
+    shard::{Shard, ShardCommand, ValueKey, Version9Command},
 };
 use quarry_wire::{
     ids::{Incarnation, NodeId},
@@ -140,6 +140,24 @@ impl Shard {
         let view = self.journal_view();
         let nodes = self.durable.holders.keys().copied().filter(|node| view.takes_part(*node));
         view.crowded_spreads(&nodes.collect()).iter().map(|(_, count)| count).sum()
+    }
+
+    /// Whether one of these `journals` has room for a move that separates crowded copies. May scan the values.
+    #[must_use]
+    pub fn can_separate(&self, mut journals: BTreeMap<NodeId, JournalUse>) -> bool {
+        let view = self.journal_view();
+        journals.retain(|node, _| view.takes_part(*node));
+        let crowded = view.crowded_spreads(&journals.keys().copied().collect());
+        let crowded: BTreeSet<&Spread> = crowded
+            .into_iter()
+            .map(|(spread, _)| spread)
+            .filter(|spread| view.route(Goal::Separate, spread, 0, &journals).is_some())
+            .collect();
+        let fits = |(key, value): (&ValueKey, &Value)| {
+            let bytes = record_bytes(key, value) * u64::from(self.settings.shards);
+            crowded.get(&value.spread()).is_some_and(|it| view.route(Goal::Separate, it, bytes, &journals).is_some())
+        };
+        !crowded.is_empty() && self.durable.catalog.values().iter().any(fits)
     }
 
     /// Plans this shard's part of the moves that separate crowded copies, or if there is none, of those that even out

@@ -131,6 +131,11 @@ fn copies_are_crowded_only_while_a_serving_node_could_separate_them() {
 
     label(&mut cluster, &[("a", ""), ("a", ""), ("b", "")]);
     assert_eq!((cluster.shard.crowded_values(), plan(&cluster, &[99, 99, 0])), (4, vec![]), "the other host is full");
+    let can_separate = |free_bytes| {
+        let journal = JournalUse { size_bytes: 99 * RECORD_BYTES, listed_bytes: 0, free_bytes };
+        cluster.shard.can_separate((1..=3).map(|node| (NodeId(node), journal)).collect())
+    };
+    assert!(can_separate(2 * RECORD_BYTES) && !can_separate(RECORD_BYTES / 2));
     cluster.kill(3);
     assert_eq!((cluster.shard.crowded_values(), plan(&cluster, &[99, 99, 99])), (0, vec![]));
 }

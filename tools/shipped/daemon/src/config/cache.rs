@@ -8,6 +8,8 @@ use std::{
     time::Duration,
 };
 
+/// The default of `cache.drain_timeout`. It must fit into the unit's `TimeoutStopSec`.
+pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(240);
 const SIZE_BYTES_MAX: u64 = 1 << 50;
 const STOP_TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 const NAMESPACES_MAX: usize = 256;
@@ -27,7 +29,8 @@ pub struct CacheSection {
     /// How long an orderly stop may take to write the values that are only in memory.
     #[serde(deserialize_with = "span::deserialize")]
     pub stop_timeout: Option<Duration>,
-    /// How long a stopping node may take to move the values that no disk keeps to other nodes; 0s means no drain.
+    /// How long a stopping node may take to move the values that no disk keeps to other nodes; 0s means no drain, and
+    /// is the default in a local cluster.
     #[serde(deserialize_with = "span::deserialize")]
     pub drain_timeout: Option<Duration>,
     /// The namespaces that never go to this node's disk.

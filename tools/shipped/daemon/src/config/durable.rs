@@ -28,7 +28,7 @@ pub struct JournalSection {
     /// The memory from which clients read pages of the journal and of origins by RDMA; 0 keeps them on the TLS stream.
     #[serde(deserialize_with = "units::size")]
     pub staging: Option<u64>,
-    /// Whether a journal on tmpfs or ramfs takes durable data, which a reboot then loses. In a local cluster, it does.
+    /// Whether a journal in memory or in a container's own layer takes durable data. In a local cluster, it does.
     pub allow_volatile: Option<bool>,
 }
 

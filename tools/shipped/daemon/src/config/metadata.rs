@@ -9,7 +9,7 @@ const BUDGET_BYTES: RangeInclusive<u64> = (1 << 20)..=(1 << 50);
 /// The memory that the default leaves for the program, its log and its connections.
 const PROCESS_BYTES: u64 = 256 << 20;
 
-/// The limit on what clients can make a meta node hold.
+/// The limits on what clients can make a meta node hold.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct MetadataSection {
@@ -17,6 +17,9 @@ pub struct MetadataSection {
     /// of the memory of the machine or cgroup beyond 256 MiB, and at least an eighth of all of it.
     #[serde(deserialize_with = "units::size")]
     pub budget: Option<u64>,
+    /// Whether a folder in memory or in a container's own layer counts as lasting, so that the cluster takes durable
+    /// data. In a local cluster, it does.
+    pub allow_volatile: Option<bool>,
 }
 
 impl MetadataSection {

@@ -21,7 +21,7 @@ mod schema;
 mod units;
 mod validate;
 
-pub use cache::CacheSection;
+pub use cache::{CacheSection, DRAIN_TIMEOUT};
 pub use durable::{JournalSection, RepairSection};
 pub use encryption::EncryptionSection;
 pub use invalid::InvalidSetting;

@@ -183,7 +183,7 @@ fn a_command_for_an_existing_cluster_notices_that_its_folder_is_missing() {
 }
 
 #[test]
-fn only_new_clusters_drain_on_stop_by_default() {
+fn data_nodes_drain_on_stop_unless_the_list_says_otherwise() {
     const SETTING: &str = "drain_timeout = \"4m\"\n";
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
@@ -191,9 +191,13 @@ fn only_new_clusters_drain_on_stop_by_default() {
     let config = &contents(dir)["cluster/data-101/config.toml"];
     assert!(config.contains(SETTING), "{config}");
 
-    fs::write(dir.join("cluster/data-101/config.toml"), config.replace(SETTING, "")).unwrap();
-    changed_by(dir, &format!("{LIST}data-102 = '192.0.2.2'"), &["--update"]);
-    assert!(contents(dir).values().all(|text| !text.contains(SETTING)));
+    changed_by(
+        dir,
+        &format!("{LIST}data-102 = {{ address = '192.0.2.2', cache.drain_timeout = '0s' }}"),
+        &["--update"],
+    );
+    let config = &contents(dir)["cluster/data-102/config.toml"];
+    assert!(config.contains("drain_timeout = \"0s\"\n"), "{config}");
 }
 
 #[test]

@@ -6,8 +6,8 @@ use super::{
     address::Address,
     changes::IfDifferent,
     folder::{self, ClusterFolder, PODS_FILE, ROOT_KEY},
-    list::{Defaults, List, sets_stop_drain},
-    node::{CLUSTER_FILE, CONFIG_FILE, Node, check_together, parse_number},
+    list::List,
+    node::{CLUSTER_FILE, Node, check_together, parse_number},
 };
 use crate::{
     cli::{ClusterKeysArgs, FilesArgs},
@@ -30,11 +30,8 @@ pub(super) async fn from_list(path: &Path, args: &FilesArgs, format: Format) -> 
         return Err(Failure::new(Code::Conflict, what).hint("use --kubernetes instead of a list, or another --out"));
     }
     let plan = folder::read_plan(&out)?;
-    let defaults = match &plan {
-        Some(plan) => Defaults { shards: plan.shards, drains_on_stop: drains_on_stop(&out)? },
-        None => Defaults { shards: 1, drains_on_stop: true },
-    };
-    let list = List::parse(&bytes, path, defaults).map_err(Failure::error)?;
+    let default_shards = plan.as_ref().map_or(1, |plan| plan.shards);
+    let list = List::parse(&bytes, path, default_shards).map_err(Failure::error)?;
     folder::check_shards(plan.as_ref(), list.shards, args.update)?;
 
     let mut folder = ClusterFolder::open(&out, args.root.as_deref(), keys::validity(&args.lasting))?;
@@ -54,16 +51,6 @@ pub(super) async fn from_list(path: &Path, args: &FilesArgs, format: Format) -> 
     folder.outdated = IfDifferent::of_update(args.update);
     folder.add_all(&list.nodes, list.shards)?;
     folder.finish(&folder.summary(&list.nodes), args.dry_run, format).await
-}
-
-/// Whether all data nodes of an existing folder have `cache.drain_timeout`. An older cluster does not get it by
-/// default: its nodes may not know it, and their units would not wait for the drain.
-fn drains_on_stop(out: &Path) -> Result<bool, Failure> {
-    let has_setting = |member: &Member| {
-        let config = fs::read_to_string(out.join(member.to_string()).join(CONFIG_FILE));
-        config.is_ok_and(|config| sets_stop_drain(&config))
-    };
-    Ok(folder::members(out)?.iter().filter(|member| matches!(member, Member::Data(_))).all(has_setting))
 }
 
 /// Serves `deploy/cluster-files`, which names the nodes on its command line.

@@ -133,6 +133,28 @@ fn check_host(source: &NodeFolder<'_>, unit: &Unit, is_dry_run: bool) -> Result<
     Ok(())
 }
 
+/// Refuses a new data node whose `labels.host` differs from that of one under `root`. A list gives them different labels
+/// if it names the host by several addresses, and the host could then get all copies of a value.
+fn check_host_label(root: &Path, label: &str) -> Result<(), Failure> {
+    for entry in fs::read_dir(root).into_iter().flatten().flatten() {
+        let path = entry.path().join(CONFIG_FILE);
+        let Ok(text) = fs::read_to_string(&path) else { continue };
+        if let Ok(other) = config::parse::<DataNodeFile>(&text, &path)
+            && other.labels.host != label
+        {
+            let what = format!(
+                "labels.host is {label:?}, but {:?} in {}: this host could get all copies of a value",
+                other.labels.host,
+                path.display()
+            );
+            let hint = "give both nodes one labels.host in the list, and run quarry cluster files --update; \
+                        if the other node is retired, remove that folder";
+            return Err(Failure::new(Code::Conflict, what).hint(hint));
+        }
+    }
+    Ok(())
+}
+
 /// The changes to this host so far.
 struct Installation<'a> {
     args: &'a InstallArgs,
@@ -212,6 +234,9 @@ impl Installation<'_> {
             }
             Member::Data(_) => {
                 let file: DataNodeFile = self.source.config()?;
+                if !path.exists() {
+                    check_host_label(Path::new(CONFIG_ROOT), &file.labels.host)?;
+                }
                 self.add_data_folders(&file)?;
                 (host_check::of_data_node(&file), file.node)
             }
@@ -290,4 +315,26 @@ async fn check_own_address(address: &str) -> Result<(), &'static str> {
         return Err("is not an address of this host");
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_second_data_node_of_a_host_needs_the_label_of_the_first() {
+        let root = tempfile::tempdir().unwrap();
+        let node = "[node]\ncluster = 'c'\nkey = 'k'\ndata_dir = 'd'\nlisten = '127.0.0.1:1'\n";
+        let install = |name: &str, settings: &str| {
+            fs::create_dir(root.path().join(name)).unwrap();
+            fs::write(root.path().join(name).join(CONFIG_FILE), format!("version = 1\n{settings}\n{node}")).unwrap();
+        };
+        install("meta-1", "");
+        check_host_label(root.path(), "192.0.2.2").unwrap();
+
+        install("data-101", "labels.host = '192.0.2.1'\nmemory.region_bytes = '1GiB'");
+        check_host_label(root.path(), "192.0.2.1").unwrap();
+        let refusal = check_host_label(root.path(), "192.0.2.2").unwrap_err().to_string();
+        assert!(refusal.contains("data-101") && refusal.contains("all copies"), "{refusal}");
+    }
 }

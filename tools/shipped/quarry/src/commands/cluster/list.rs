@@ -30,8 +30,6 @@ const DATA_PORT: u16 = 7500;
 const PORT_MIN: u16 = 1024;
 /// The settings on which the installation relies.
 const FIXED: [&str; 6] = ["version", "tls", "node.cluster", "node.key", "node.data_dir", "node.advertise"];
-/// How long a data node drains when it stops. This must fit into its unit's `TimeoutStopSec`.
-const DRAIN_TIMEOUT: &str = "4m";
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -43,13 +41,6 @@ struct ListFile {
     data: Table,
 }
 
-/// The settings that depend on the cluster's earlier files, unless the list has them.
-#[derive(Clone, Copy)]
-pub(super) struct Defaults {
-    pub(super) shards: u32,
-    pub(super) drains_on_stop: bool,
-}
-
 /// The nodes of a cluster, without mistakes.
 pub(super) struct List {
     pub(super) nodes: Vec<Node>,
@@ -59,14 +50,14 @@ pub(super) struct List {
 
 impl List {
     /// Reads the `bytes` of the file at `path`.
-    pub(super) fn parse(bytes: &[u8], path: &Path, defaults: Defaults) -> Result<Self, String> {
+    pub(super) fn parse(bytes: &[u8], path: &Path, default_shards: u32) -> Result<Self, String> {
         let mut file: ListFile = syntax::parse(bytes, path)?;
-        if defaults.drains_on_stop {
-            let mut shared = toml! { cache.drain_timeout = DRAIN_TIMEOUT };
-            merge(&mut shared, file.data);
-            file.data = shared;
-        }
-        let mut list = Self { nodes: Vec::new(), shards: defaults.shards, warnings: Vec::new() };
+        // The files state the default, so that a node also drains while it runs the previous release.
+        let drain_timeout = humantime::format_duration(config::DRAIN_TIMEOUT).to_string();
+        let mut shared = toml! { cache.drain_timeout = drain_timeout };
+        merge(&mut shared, file.data);
+        file.data = shared;
+        let mut list = Self { nodes: Vec::new(), shards: default_shards, warnings: Vec::new() };
         let mut locations = Vec::new();
         let mut entries = Vec::new();
         let mut ports = Vec::new();
@@ -192,11 +183,6 @@ impl Entry {
         merge(&mut config, settings.clone());
         config
     }
-}
-
-/// Whether the text of a data node's configuration has a timeout for the drain at its stop.
-pub(super) fn sets_stop_drain(config: &str) -> bool {
-    config.parse::<Table>().is_ok_and(|settings| is_set(&settings, "cache.drain_timeout"))
 }
 
 /// `None` if the rail names an interface or a subnet, which many hosts can share.
