@@ -335,6 +335,43 @@ async fn a_node_is_decommissioned_only_after_its_grants_have_ended_and_repair_ha
     assert!(locate(&cluster, &writer, "a").await.journaled.iter().any(|copy| copy.node == 102 && copy.available));
 }
 
+/// Otherwise a put or a move could reach the node between the count of its copies and its decommissioning.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_empty_node_is_decommissioned_only_once_it_can_receive_no_page() {
+    let (cluster, writer) = start(v1::Class::Durable).await;
+    Journaled::join(&cluster, 101).await.put(&cluster, &writer, "a").await;
+    let _empty = Journaled::join(&cluster, 102).await;
+    let set = async |standing: v1::Standing| {
+        let request = v1::SetStandingRequest { node: 102, standing: standing.into(), ..Default::default() };
+        cluster.call_leader(async |node: &Node| node.admin().set_standing(request).await).await
+    };
+    assert!(set(v1::Standing::Decommissioned).await.unwrap_err().to_string().contains("can still receive"));
+    set(v1::Standing::Draining).await.unwrap();
+    assert!(set(v1::Standing::Decommissioned).await.unwrap_err().to_string().contains("can still receive"));
+
+    let request = v1::EvacuateRequest { shard: 1, node: 102 };
+    cluster.call_leader(async |node: &Node| node.durability().evacuate(request).await).await.unwrap();
+    set(v1::Standing::Decommissioned).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn durable_grants_need_a_majority_of_voters_whose_folders_last() {
+    let mut cluster = Cluster::with(1, |config| config.is_volatile = config.node == NodeId(1)).await;
+    let (request, name, class) = (Some(cluster.request(0).await), "values".to_owned(), v1::Class::Durable.into());
+    let request = v1::CreateNamespaceRequest { request, name, class, copies: 1, ..Default::default() };
+    let reply = cluster.call_leader(async |node: &Node| node.control().create_namespace(request.clone()).await).await;
+    let writer = Writer::new(&reply.unwrap().namespace.unwrap());
+    let _node = Journaled::join(&cluster, 101).await;
+    bulk_grant(&cluster, &writer, 4096).await;
+
+    cluster.restart_all_with(|config| config.is_volatile = config.node != NodeId(3)).await;
+    until("a refusal that names the cause", async || match try_grant(&cluster, &writer, 4096, 0, 0).await {
+        Err(Refusal::NoSpace(it)) if it.terminal && it.resource.contains("metadata.allow_volatile") => Some(()),
+        _ => None,
+    })
+    .await;
+}
+
 /// An upgrade to state version 12 starts to enforce the budget in the same way.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_that_starts_far_over_its_metadata_budget_refuses_puts_but_keeps_every_durable_value() {

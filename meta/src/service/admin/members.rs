@@ -4,7 +4,7 @@
 //! responsive quorum. [`crate::members::change`] executes accepted changes.
 
 use crate::{
-    calls::refusals::{not_bootstrapped, unexpected_outcome},
+    calls::refusals::{RETRY, not_bootstrapped, not_ready, unexpected_outcome},
     config::MetaConfig,
     groups::Groups,
     members::{
@@ -16,7 +16,7 @@ use crate::{
     service::validate::node_refused,
 };
 use quarry_meta_state::{
-    Directory,
+    Directory, Shard,
     directory::{DirectoryCommand, DirectoryOutcome, MemberChange, Standing, members::MemberRefusal},
     shard::durable::HeldPages,
 };
@@ -32,7 +32,10 @@ use quarry_wire::{
     signed::Signed,
 };
 use std::{collections::BTreeSet, num::NonZeroU64};
-use tokio::time::Instant;
+use tokio::{
+    sync::Mutex,
+    time::{Instant, timeout_at},
+};
 
 /// Starts or cancels a membership change. Requires the directory's leadership.
 pub(crate) async fn change(
@@ -301,16 +304,22 @@ fn refused(refusal: &MemberRefusal) -> Refusal {
 /// Sets the standing of a data node and counts its copies.
 ///
 /// Without `force`, a node cannot be decommissioned while it holds the last copy of a value. Without
-/// `abandon_durable`, it must hold no page that a durable value needs. The counts include all commits before the call,
-/// but miss a copy lost on another node between the count and the proposal.
+/// `abandon_durable`, it must hold no page that a durable value needs.
+///
+/// The shards cannot count and void in one step, so the node must be [fenced](is_fenced) before the count, and `changing`
+/// keeps it so until the void. No value can then come to depend on the node in between.
 pub(crate) async fn set_standing(
     config: &MetaConfig,
     groups: &Groups,
+    changing: &Mutex<()>,
     request: v1::SetStandingRequest,
     deadline: Instant,
 ) -> Result<v1::SetStandingReply, Refusal> {
+    let is_busy = |_| not_ready("the standing of another data node is being set", RETRY);
+    let _turn = timeout_at(deadline, changing.lock()).await.map_err(is_busy)?;
     groups.directory.read_linearized(deadline, |_, _| ()).await?;
     groups.ensure_bootstrapped()?;
+    let term = groups.directory.leads()?;
     let node = NodeId(request.node);
     check_data_node(groups, node)?;
     let decommissions = request.standing() == v1::Standing::Decommissioned && !request.look_only;
@@ -319,6 +328,7 @@ pub(crate) async fn set_standing(
     if guards_last_copies || guards_journal {
         crate::members::change::wait_until_applied(config, groups, deadline).await?;
     }
+    let was_fenced = is_fenced(groups, node);
     let mut copies = 0;
     let mut last_copies = 0;
     let mut disk_values = 0;
@@ -346,6 +356,16 @@ pub(crate) async fn set_standing(
         let why = format!("{disk_values} values are only on the disk of {node}: move them, or force it");
         return Err(Refusal::node_refused(Reason::LastCopies, node.0, why));
     }
+    if is_guarded || guards_journal {
+        if !was_fenced {
+            let why = format!("{node} can still receive values: drain it, and repeat the command");
+            return Err(Refusal::node_refused(Reason::LastCopies, node.0, why));
+        }
+        // Another leader may have ended the drain.
+        if groups.directory.leads()? != term {
+            return Err(not_ready("the leader changed while the copies were counted", RETRY));
+        }
+    }
     let standing = match request.standing() {
         v1::Standing::Serving => Standing::Serving,
         v1::Standing::Draining => Standing::Draining,
@@ -363,6 +383,13 @@ pub(crate) async fn set_standing(
         DirectoryOutcome::Node(Err(refusal)) => Err(node_refused(refusal)),
         other => Err(unexpected_outcome(&other)),
     }
+}
+
+/// Whether an operator has drained `node`, and no shard grants on it or counts on its journal any more.
+fn is_fenced(groups: &Groups, node: NodeId) -> bool {
+    let is_left_out = |state: &Shard| state.is_drained(node) && !state.may_rely_on(node);
+    groups.directory.read(|directory| directory.has_standing(node, Standing::Draining))
+        && groups.shards.iter().all(|shard| shard.hosted.read(is_left_out))
 }
 
 /// Whether the cluster has durable values and has not given up the journal of `node`.

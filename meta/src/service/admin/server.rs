@@ -23,7 +23,7 @@ use quarry_proto::{
 };
 use quarry_raft::Host;
 use std::sync::Arc;
-use tokio::sync::Semaphore;
+use tokio::sync::{Mutex, Semaphore};
 use tonic::{Request, Response, Status};
 
 /// The gRPC service for operators.
@@ -37,6 +37,8 @@ pub(crate) struct AdminService {
     upgrader: Arc<Upgrader>,
     /// Admits one `SaveGroup` at a time, because each encodes a whole state twice.
     saving: Arc<Semaphore>,
+    /// Admits one `SetStanding` at a time, so that no drain ends between a count of copies and its decommissioning.
+    changing_standing: Mutex<()>,
 }
 
 impl AdminService {
@@ -49,7 +51,8 @@ impl AdminService {
         status: Arc<StatusReporter>,
         upgrader: Arc<Upgrader>,
     ) -> Self {
-        Self { gate, config, host, groups, leaderships, status, upgrader, saving: Arc::new(Semaphore::new(1)) }
+        let saving = Arc::new(Semaphore::new(1));
+        Self { gate, config, host, groups, leaderships, status, upgrader, saving, changing_standing: Mutex::new(()) }
     }
 }
 
@@ -57,7 +60,9 @@ impl Admin for AdminService {
     async fn bootstrap(&self, request: Request<v1::BootstrapRequest>) -> Result<Response<v1::BootstrapReply>, Status> {
         let deadline = self.gate.deadline(&request);
         let Self { config, host, groups, leaderships, upgrader, .. } = self;
-        self.gate.call(bootstrap(config, host, groups, leaderships, upgrader, request.into_inner(), deadline)).await
+        self.gate
+            .call_unheld(bootstrap(config, host, groups, leaderships, upgrader, request.into_inner(), deadline))
+            .await
     }
 
     async fn finish_upgrade(
@@ -71,7 +76,7 @@ impl Admin for AdminService {
             self.upgrader.wait_until_finished(deadline).await?;
             Ok(v1::FinishUpgradeReply { state_version: StateVersion::NEWEST.number().into() })
         };
-        self.gate.call(finish).await
+        self.gate.call_unheld(finish).await
     }
 
     async fn status(&self, _: Request<v1::StatusRequest>) -> Result<Response<v1::StatusReply>, Status> {
@@ -85,12 +90,12 @@ impl Admin for AdminService {
 
     async fn state_hash(&self, request: Request<v1::StateHashRequest>) -> Result<Response<v1::StateHashReply>, Status> {
         let deadline = self.gate.deadline(&request);
-        self.gate.call(backup::hashes(&self.config, &self.groups, request.into_inner(), deadline)).await
+        self.gate.call_unheld(backup::hashes(&self.config, &self.groups, request.into_inner(), deadline)).await
     }
 
     async fn stamp(&self, request: Request<v1::StampRequest>) -> Result<Response<v1::StampReply>, Status> {
         let deadline = self.gate.deadline(&request);
-        self.gate.call(backup::stamp(&self.groups, request.into_inner(), deadline)).await
+        self.gate.call_unheld(backup::stamp(&self.groups, request.into_inner(), deadline)).await
     }
 
     async fn save_group(
@@ -104,14 +109,14 @@ impl Admin for AdminService {
             backup_key::check_destination(config, host, groups, request, deadline).await?;
             backup::save(config, groups, gate, saving, request, deadline).await
         };
-        Ok(gate.call(save).await?.map(StreamExt::boxed))
+        Ok(gate.call_unheld(save).await?.map(StreamExt::boxed))
     }
 
     async fn new_backup_key(
         &self,
         _: Request<v1::NewBackupKeyRequest>,
     ) -> Result<Response<v1::NewBackupKeyReply>, Status> {
-        self.gate.call(async { Ok(backup_key::new_key(&self.host)) }).await
+        self.gate.call_unheld(async { Ok(backup_key::new_key(&self.host)) }).await
     }
 
     async fn apply_revocations(
@@ -119,7 +124,7 @@ impl Admin for AdminService {
         request: Request<v1::ApplyRevocationsRequest>,
     ) -> Result<Response<v1::ApplyRevocationsReply>, Status> {
         let deadline = self.gate.deadline(&request);
-        self.gate.call(revoke::apply(&self.config, &self.groups, request.into_inner(), deadline)).await
+        self.gate.call_unheld(revoke::apply(&self.config, &self.groups, request.into_inner(), deadline)).await
     }
 
     async fn change_members(
@@ -127,7 +132,9 @@ impl Admin for AdminService {
         request: Request<v1::ChangeMembersRequest>,
     ) -> Result<Response<v1::ChangeMembersReply>, Status> {
         let deadline = self.gate.deadline(&request);
-        self.gate.call(members::change(&self.config, &self.host, &self.groups, request.into_inner(), deadline)).await
+        self.gate
+            .call_unheld(members::change(&self.config, &self.host, &self.groups, request.into_inner(), deadline))
+            .await
     }
 
     async fn set_standing(
@@ -135,7 +142,8 @@ impl Admin for AdminService {
         request: Request<v1::SetStandingRequest>,
     ) -> Result<Response<v1::SetStandingReply>, Status> {
         let deadline = self.gate.deadline(&request);
-        self.gate.call(members::set_standing(&self.config, &self.groups, request.into_inner(), deadline)).await
+        let Self { config, groups, changing_standing, gate, .. } = self;
+        gate.call_unheld(members::set_standing(config, groups, changing_standing, request.into_inner(), deadline)).await
     }
 
     async fn forget_node(
@@ -143,7 +151,7 @@ impl Admin for AdminService {
         request: Request<v1::ForgetNodeRequest>,
     ) -> Result<Response<v1::ForgetNodeReply>, Status> {
         let deadline = self.gate.deadline(&request);
-        self.gate.call(members::forget(&self.groups, request.into_inner(), deadline)).await
+        self.gate.call_unheld(members::forget(&self.groups, request.into_inner(), deadline)).await
     }
 
     async fn transfer_leader(
@@ -151,7 +159,7 @@ impl Admin for AdminService {
         request: Request<v1::TransferLeaderRequest>,
     ) -> Result<Response<v1::TransferLeaderReply>, Status> {
         let deadline = self.gate.deadline(&request);
-        self.gate.call(transfer(&self.groups, &self.leaderships, request.into_inner(), deadline)).await
+        self.gate.call_unheld(transfer(&self.groups, &self.leaderships, request.into_inner(), deadline)).await
     }
 
     async fn balance_leaders(
@@ -159,11 +167,11 @@ impl Admin for AdminService {
         request: Request<v1::BalanceLeadersRequest>,
     ) -> Result<Response<v1::BalanceLeadersReply>, Status> {
         let deadline = self.gate.deadline(&request);
-        self.gate.call(async { Ok(balance(&self.leaderships, deadline).await) }).await
+        self.gate.call_unheld(async { Ok(balance(&self.leaderships, deadline).await) }).await
     }
 
     async fn drain(&self, request: Request<v1::DrainRequest>) -> Result<Response<v1::DrainReply>, Status> {
         let deadline = self.gate.deadline(&request);
-        self.gate.call(async { Ok(drain(&self.leaderships, request.into_inner(), deadline).await) }).await
+        self.gate.call_unheld(async { Ok(drain(&self.leaderships, request.into_inner(), deadline).await) }).await
     }
 }

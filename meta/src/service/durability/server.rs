@@ -96,8 +96,8 @@ impl DurabilityService {
         let node = NodeId(request.node);
         // The caller has just drained the node, which the shard learns from the feed.
         let seen = Some(self.groups.directory.read(Directory::feed_position).into());
-        let must_start =
-            |state: &Shard| state.is_drained(node) && !state.is_evacuating(node) && state.pages_on(node).pages > 0;
+        // An empty journal is evacuated too, or a move that is under way could still end there.
+        let must_start = |state: &Shard| state.is_drained(node) && state.may_rely_on(node);
         if at_one_index(&self.groups, shard, seen, deadline, must_start).await? {
             shard.hosted.propose(ShardCommand::Durable(DurableCommand::Evacuate { node }), deadline).await?;
         }
@@ -148,12 +148,12 @@ impl Durability for DurabilityService {
     ) -> Result<Response<v1::ReportPagesReply>, Status> {
         let deadline = self.gate.deadline(&request);
         let caller = Caller::of(request.extensions());
-        self.gate.call(reports::report_pages(&self.groups, request.into_inner(), &caller, deadline)).await
+        self.gate.call_unheld(reports::report_pages(&self.groups, request.into_inner(), &caller, deadline)).await
     }
 
     async fn evacuate(&self, request: Request<v1::EvacuateRequest>) -> Result<Response<v1::EvacuateReply>, Status> {
         let deadline = self.gate.deadline(&request);
-        self.gate.call(self.evacuate_node(request.into_inner(), deadline)).await
+        self.gate.call_unheld(self.evacuate_node(request.into_inner(), deadline)).await
     }
 
     async fn drain_progress(
@@ -162,7 +162,9 @@ impl Durability for DurabilityService {
     ) -> Result<Response<v1::DrainProgressReply>, Status> {
         let deadline = self.gate.deadline(&request);
         let caller = Caller::of(request.extensions());
-        self.gate.call(drains::progress(&self.groups, &self.liveness, request.into_inner(), &caller, deadline)).await
+        self.gate
+            .call_unheld(drains::progress(&self.groups, &self.liveness, request.into_inner(), &caller, deadline))
+            .await
     }
 
     async fn forget_disk(
@@ -170,7 +172,7 @@ impl Durability for DurabilityService {
         request: Request<v1::ForgetDiskRequest>,
     ) -> Result<Response<v1::ForgetDiskReply>, Status> {
         let deadline = self.gate.deadline(&request);
-        self.gate.call(self.liveness.missing_disks.forget(&self.groups, request.into_inner(), deadline)).await
+        self.gate.call_unheld(self.liveness.missing_disks.forget(&self.groups, request.into_inner(), deadline)).await
     }
 
     async fn list_orphans(
@@ -178,7 +180,7 @@ impl Durability for DurabilityService {
         request: Request<v1::ListOrphansRequest>,
     ) -> Result<Response<v1::ListOrphansReply>, Status> {
         let deadline = self.gate.deadline(&request);
-        self.gate.call(orphans::list(&self.groups, request.into_inner(), deadline)).await
+        self.gate.call_unheld(orphans::list(&self.groups, request.into_inner(), deadline)).await
     }
 
     async fn decide_orphans(

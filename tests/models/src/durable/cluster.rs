@@ -73,6 +73,8 @@ pub(super) enum NodeAction {
     DeclareDead,
     Register,
     Evacuate,
+    /// The directory's leader counts the copies that depend on the node.
+    Count,
     Decommission,
 }
 
@@ -125,7 +127,7 @@ impl Model for Scenario {
         let copies = self.events.iter().filter(|event| matches!(event, Event::Repair | Event::PageMove));
         let names = 0..writes.end + copies.count();
         let reports = names.clone().flat_map(|it| [Report::Offer(it), Report::Forgotten(it), Report::Dropped(it)]);
-        let mut local = vec![Sync, DeliverLate, ScheduleInventory, Register, Evacuate, Decommission];
+        let mut local = vec![Sync, DeliverLate, ScheduleInventory, Register, Evacuate, Count, Decommission];
         local.extend([Crash, CutPower, LoseDisk, Unmount, Mount, DeclareDead]);
         local.extend(reports.chain([Report::Begin, Report::End]).flat_map(|it| [Exchange(it), TimeOut(it)]));
         local.extend(names.flat_map(|name| [Append(name), Forget(name), Damage(name)]));
@@ -253,8 +255,12 @@ impl Cluster {
                 self.raise_incarnation(scenario, at, Phase::Recovering);
             }
             NodeAction::Evacuate => shard.holders[at].evacuating = true,
-            NodeAction::Decommission => {
+            NodeAction::Count => {
                 require(shard.is_evacuated(scenario, at))?;
+                shard.holders[at].dispensable = true;
+            }
+            NodeAction::Decommission => {
+                require(shard.holders[at].dispensable)?;
                 shard.holders[at] = Holder { phase: Phase::Decommissioned, ..Holder::default() };
                 (*node, self.delayed[at]) = (Node::default(), None);
             }

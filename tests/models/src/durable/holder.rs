@@ -10,6 +10,8 @@ use crate::set::Set;
 pub(super) struct Holder {
     pub(super) phase: Phase,
     pub(super) evacuating: bool,
+    /// The directory's leader has found that no value needs the node, and has proposed to decommission it.
+    pub(super) dispensable: bool,
     /// The pages whose attestation still counts.
     pub(super) awaited: Set,
     pub(super) copies: Set,

@@ -81,6 +81,7 @@ pub(super) enum Mutant {
     OrdersNameVersions,
     SurplusCountsDoubted,
     SurplusCountsEvacuating,
+    CountsWithoutDrain,
     EmptyFolderRegisters,
     PageMoveIgnoresLostCopy,
     PageMoveIgnoresEvacuation,

@@ -173,10 +173,13 @@ impl Shard {
         Some(())
     }
 
-    /// Whether the values with a page on `node` have their wanted copies elsewhere.
+    /// Whether `node` can receive no page, and the values with one there have their wanted copies elsewhere.
     pub(super) fn is_evacuated(&self, scenario: &Scenario, node: usize) -> bool {
-        let Holder { evacuating, copies, .. } = self.holders[node];
-        evacuating && copies.iter().all(|name| self.counted(name).iter().count() >= scenario.wanted)
+        let Holder { evacuating, awaited, copies, .. } = self.holders[node];
+        let is_fenced = evacuating || scenario.has(Mutant::CountsWithoutDrain) && copies.is_empty();
+        is_fenced
+            && awaited.is_empty()
+            && copies.iter().all(|name| self.counted(name).iter().count() >= scenario.wanted)
     }
 
     /// Turns a backup into the shard of the next generation, in which all `names` granted so far are foreign.

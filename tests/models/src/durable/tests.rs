@@ -99,6 +99,11 @@ fn an_evacuated_node_leaves_with_no_needed_copy() {
 }
 
 #[test]
+fn no_value_comes_to_need_a_node_between_its_count_and_its_decommissioning() {
+    verify(Scenario { nodes: 3, events: &[Evacuation, Repair, Damage], ..PUT }, &[(CountsWithoutDrain, LOST)]);
+}
+
+#[test]
 fn a_disk_that_is_absent_for_a_while_costs_no_page() {
     let scenario = Scenario { events: &[DiskAbsence, DiskAbsence, Death, Delete], ..PUT };
     verify(scenario, &[(EmptyFolderRegisters, LOST)]);

@@ -105,6 +105,13 @@ impl Shard {
         self.journal_view().is_evacuating(node)
     }
 
+    /// Whether a copy on `node` may come to replace another one, by a move or as the reason for a surplus. Only an
+    /// evacuation ends that for good, because a fault can pass.
+    #[must_use]
+    pub fn may_rely_on(&self, node: NodeId) -> bool {
+        self.durable.holders.get(&node).is_some_and(|holder| !holder.evacuating)
+    }
+
     /// The command that records whether a holder is faulty, unless the state already agrees.
     #[must_use]
     pub fn plan_faulty(&self, node: NodeId, faulty: bool) -> Option<DurableCommand> {

@@ -41,20 +41,16 @@ async fn move_values_off(cluster: &ClusterStatus, args: &DecommissionArgs) -> Re
     if last > 0 && !yes && !move_disk {
         return Err(last_copies_refusal(node, last, UNCHANGED));
     }
-    let has_pages = evacuation::count(cluster, node).await?.pages > 0;
-    let has_cache = cache.iter().any(|shard| shard.values + shard.pinned > 0);
-    if !has_pages && !has_cache && !move_disk {
-        return Ok(UNCHANGED);
-    }
+    let had_cache = cache.iter().any(|shard| shard.values + shard.pinned > 0);
+    // An empty node is drained and evacuated too, or it could receive a value after the last count.
     let drain = v1::SetStandingRequest { node, standing: v1::Standing::Draining.into(), ..Default::default() };
     set_standing(&cluster.trust, &cluster.metas, drain, target).await?;
     let began = Instant::now();
     let effect = "the node stays drained, and no durable value was lost";
     let with_effect = |failure: Failure| failure.about(|message| format!("{message}; {effect}"));
-    if has_pages {
-        evacuation::empty(cluster, node, wait).await.map_err(with_effect)?;
-    }
-    if has_cache {
+    evacuation::empty(cluster, node, wait).await.map_err(with_effect)?;
+    let cache = drain::fetch_progress(cluster, node).await.map_err(|error| with_effect(error.into()))?;
+    if had_cache || cache.iter().any(|shard| shard.values + shard.pinned + shard.grants > 0) {
         let until = if yes { Until::Moved } else { Until::Unused };
         match drain::wait(cluster, node, until, wait.saturating_sub(began.elapsed())).await {
             Ok(totals) => stderr::line(format!("node {node}: {}", drain::summary(totals))),
