@@ -7,7 +7,7 @@ use crate::{
     store::Backend,
 };
 use futures::future::join_all;
-use quarry_client::{ObjectError, ObjectKey, UploadState};
+use quarry_client::{Class, NamespaceSpec, ObjectError, ObjectKey, UploadState};
 use quarry_tests::{Member, eventually, sockets, tools};
 use std::{fs, time::Duration};
 
@@ -190,10 +190,13 @@ async fn a_restored_shard_finds_and_deletes_what_was_uploaded_after_its_backup()
     for key in ["waiting", "persisted", "deleted"] {
         site.put_manual(key, SMALL).await;
     }
+    let open = site.objects.create("open").await.unwrap();
+    open.write_page(0, content("open", SMALL)).await.unwrap();
     let path = |name: &str| rig.cluster.dir().join(name).display().to_string();
     let (backup, plan) = (path("backup"), path("bootstrap.toml"));
     rig.cluster.raft_admin(&["snapshot", "save", &backup]).await.expect_success();
     site.put("later", SMALL).await;
+    site.put_manual("unsaved", SMALL).await;
     for key in ["persisted", "deleted", "later"] {
         site.persist(key).await.unwrap();
     }
@@ -216,4 +219,28 @@ async fn a_restored_shard_finds_and_deletes_what_was_uploaded_after_its_backup()
     }
     assert_eq!(site.stat("later").await.state, None);
     site.assert_reads("later", SMALL).await;
+
+    // The pages of "open", "later" and "unsaved" are orphans, whose bytes an administrator can keep.
+    let orphans = eventually(PATIENCE, "the orphans are listed", async || {
+        let listed = rig.cluster.raft_admin(&["orphan", "list"]).await.stdout;
+        let rows: Vec<serde_json::Value> = listed.lines().flat_map(serde_json::from_str).collect();
+        (rows.len() == 3).then_some(rows)
+    })
+    .await;
+    let client = rig.cluster.client().await;
+    let mut spec = NamespaceSpec::cache("rescued");
+    spec.class = Class::Durable;
+    let rescued = client.create_namespace(spec).await.unwrap();
+    let namespace = orphans[0]["namespace"].as_str().unwrap();
+    let refusal = rig.cluster.raft_admin(&["orphan", "adopt", "--all"]).await;
+    assert!(refusal.code != Some(0) && refusal.stdout.contains("--into"), "{refusal:?}");
+    let adoption = rig.cluster.raft_admin(&["orphan", "adopt", "-n", namespace, "--all", "--into", "rescued"]).await;
+    assert_eq!(adoption.code, Some(0), "{adoption:?}");
+    let mut pages = Vec::new();
+    for orphan in &orphans {
+        pages.push(rescued.get(orphan["key"].as_str().unwrap()).await.unwrap().unwrap().bytes);
+    }
+    for key in ["open", "unsaved"] {
+        assert!(pages.iter().any(|page| page[..] == content(key, SMALL)[..]), "{key}");
+    }
 }

@@ -68,6 +68,13 @@ impl Shard {
         }
     }
 
+    /// Removes a value in a new generation, but not its pages. The inventories list those as orphans.
+    pub(in crate::shard) fn disown_value(&mut self, key: &ValueKey) {
+        if self.durable.catalog.remove(key).is_some() {
+            self.history.record_change();
+        }
+    }
+
     /// Removes the values whose hold has ended.
     pub(in crate::shard) fn expire_holds(&mut self) {
         while let Some((_, key)) = self.durable.catalog.next_hold_end().filter(|(end, _)| *end <= self.now).cloned() {

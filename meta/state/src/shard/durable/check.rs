@@ -86,6 +86,8 @@ impl Shard {
                         let has_moved = has_new_holder && self.is_ordered(copy.node, &name);
                         (new.copies.contains(copy) || has_moved, Invariant::DurableMeansDurable)
                     }
+                    // A new generation leaves the pages of open puts to the inventories.
+                    None if self.generation != before.generation => continue,
                     None => (self.is_ordered(copy.node, &name), Invariant::NothingLeaks),
                 };
                 Violation::unless(holds, invariant, || format!("the shard lost track of {name} on {}", copy.node))?;

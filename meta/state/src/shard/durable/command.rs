@@ -196,6 +196,9 @@ pub enum OrphanRefusal {
         current: Version,
     },
     /// The page would have no session or manifest.
-    #[error("the orphan is a page of an object that the backup does not have: discard it")]
+    #[error(
+        "the orphan is a page of an object that the backup does not have: to keep its bytes, adopt it with --into a \
+         namespace of durable values"
+    )]
     ObjectPage,
 }

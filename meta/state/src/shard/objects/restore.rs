@@ -2,7 +2,7 @@
 //! object and taken leases that the restored shard lacks.
 
 use super::{ExtraTerms, Extras, ObjectId, ObjectRecord, sessions::Session};
-use crate::{Feature, shard::Shard};
+use crate::{Feature, StateVersion, shard::Shard};
 use quarry_wire::{object::UploadState, units::LogTime};
 use std::sync::Arc;
 
@@ -10,6 +10,13 @@ impl Shard {
     /// Ends all sessions, and assumes the worst about every object that may be uploaded.
     pub(in crate::shard) fn begin_object_generation(&mut self) {
         for session in Vec::<Session>::from(self.objects.sessions.clone()) {
+            // The put may have been published after the backup, so only an administrator may delete its pages.
+            if self.has_entered(StateVersion::V13) {
+                let pages = self.durable.catalog.pages_of(session.id.put()).map(|(key, _)| key.clone());
+                for key in Vec::from_iter(pages) {
+                    self.disown_value(&key);
+                }
+            }
             self.end_session(&session.id);
         }
         for replaced in Vec::from(self.objects.replaced.clone()) {

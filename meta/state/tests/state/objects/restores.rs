@@ -62,7 +62,7 @@ fn an_object_that_was_uploaded_after_the_backup_does_not_stay_expired() {
 }
 
 #[test]
-fn the_pages_of_an_object_that_the_backup_lacks_can_only_be_discarded() {
+fn the_pages_of_an_object_that_the_backup_lacks_stay_until_they_are_discarded() {
     let mut store = Store::new();
     let backup = store.shard.clone();
     store.put("model", 1, Auto, None);
@@ -76,6 +76,20 @@ fn the_pages_of_an_object_that_the_backup_lacks_can_only_be_discarded() {
         assert_eq!(store.apply(ShardCommand::Durable(command)), expected);
         assert_eq!((store.shard.census().orphans, store.pages()), (orphans, 0));
     }
+}
+
+#[test]
+fn the_pages_of_a_put_that_was_open_in_the_backup_become_orphans() {
+    let (mut store, open) = (Store::new(), id("open", 1));
+    store.open(&open, terms(Auto, None)).unwrap();
+    store.write(&open, 0, LENGTH).unwrap();
+    let backup = store.shard.clone();
+    store.publish(&open, LENGTH).unwrap();
+    let pages = store.journal(1);
+
+    store.restore(backup);
+    assert_eq!(store.inventory(1, pages), [Verdict::Keep]);
+    assert_eq!((store.shard.census().orphans, store.shard.census().orders, store.pages()), (1, 0, 0));
 }
 
 #[test]

@@ -8,7 +8,7 @@ use quarry_admin::durability::Durability;
 use quarry_client::{Availability, Class, Client, Namespace, Options, PutMode};
 use quarry_proto::v1;
 use quarry_tools_common::{exit::Failure, named};
-use quarry_wire::{key::Key, object::PageKey, version::Version};
+use quarry_wire::{key::Key, version::Version};
 use std::collections::{BTreeMap, btree_map::Entry};
 
 /// Copies orphans into namespaces.
@@ -36,9 +36,6 @@ impl Adopter {
         pages: &[v1::HeldPage],
         into: &str,
     ) -> Result<(), String> {
-        if PageKey::parse(key).is_some() {
-            return Err("the orphan is a page of an object, which cannot be adopted: discard it".to_owned());
-        }
         let namespace = self.target(into).await?;
         let bytes = self.read(durability, pages).await?;
         let mode = match namespace.status(key.as_bytes()).await.map_err(|error| error.to_string())? {
@@ -89,5 +86,5 @@ async fn open(client: &Client, name: &str) -> Result<Namespace, String> {
     if is_durable && client.object_policy(name).await.map_err(|error| error.to_string())?.is_none() {
         return Ok(namespace);
     }
-    Err(format!("{name} is not a namespace of durable values"))
+    Err(format!("{name} is not a namespace of durable values: name one with --into"))
 }

@@ -31,7 +31,8 @@ pub(crate) async fn run(command: OrphanCommand, format: Format) -> Result<ExitCo
     }
     if selected > 0 && matches!(command, OrphanCommand::Discard { yes: false, .. }) {
         let message = format!("{} selected: nothing was changed", plural(selected, "orphan"));
-        return Err(Failure::error(message).hint("orphans may be acknowledged values; --yes deletes them permanently"));
+        return Err(Failure::error(message)
+            .hint("orphans may be acknowledged values, or the only pages of objects; --yes deletes them permanently"));
     }
     if refused > 0 {
         return Err(Failure::new(Code::Conflict, format!("{refused} of {} refused", plural(handled, "orphan"))));
