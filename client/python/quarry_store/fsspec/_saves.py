@@ -8,7 +8,7 @@ A shard here is a `.distcp` file of tensors, and the marker is `.metadata` or th
 calls `begin`, `prepare_shard` for each shard, `put_draft` for `.metadata.tmp`, and `commit` for the rename.
 
 A save may replace a complete checkpoint after a rollback, which is torchtitan's resuming from an earlier step. Its
-rename overwrites the marker if the namespace allows that, and the old shards go once the origin has the new marker.
+rename overwrites the marker, and the old shards go once the origin has the new marker.
 """
 
 import errno
@@ -127,7 +127,7 @@ def put_draft(draft: Entry, content: bytes, options: PutOptions, may_replace: bo
     marker = (yield from _marker_to_replace(draft, may_replace)) if is_of_all_ranks else None
     if not marker:
         yield from _checkpoints.check_incomplete(draft)
-    elif not _checkpoints.is_local(marker) and not _may_overwrite(draft, options):
+    elif not _checkpoints.is_local(marker) and not (draft.objects.overwrite and _may_overwrite(draft, options)):
         # This raises while the origin is away: the delete would stay pending, and keep the new marker out.
         yield from draft.parent.with_origin.is_folder()
     taken = (yield from _checkpoints.referred_to(draft, marker)) if marker else set()
@@ -201,9 +201,12 @@ def commit(draft: Entry, marker: Entry, options: PutOptions) -> Steps[list[Steps
 
     is_overwritten = False
     if save.replaces and _may_overwrite(marker, options):
-        # No put replaces the marker of another program.
-        with suppress(FileExistsError):
-            leftovers = yield from put(options)
+        # A namespace without overwrite lets a marker replace only a version that it names.
+        old = None if marker.objects.overwrite else (yield from _outage.stat_for_write(marker))
+        version = old.version if old and old.state != "conflict" else None
+        # No put replaces the marker of another program, and meta nodes of release 0.4.0 refuse the condition.
+        with suppress(FileExistsError, PermissionError):
+            leftovers = yield from put(options | {"if_version": version})
             is_overwritten = True
     if not is_overwritten:
         if save.replaces:
@@ -233,7 +236,7 @@ def commit(draft: Entry, marker: Entry, options: PutOptions) -> Steps[list[Steps
 
 def _may_overwrite(entry: Entry, options: PutOptions) -> bool:
     """Whether the new marker takes the old one's place in one step. One that is never uploaded would only hide it."""
-    return entry.objects.overwrite and not (entry.objects.origin and options.get("upload") == "never")
+    return not (entry.objects.origin and options.get("upload") == "never")
 
 
 def _delete_unused_shards(saves: Saves, referenced: set[str]) -> Steps[None]:

@@ -58,7 +58,7 @@ class Intent:
     is_by_name: bool = False
     """The caller names what goes, so rule 3 does not apply."""
     is_replacement: bool = False
-    """The save may replace a complete step. Without overwrite, the origin lacks that until the upload."""
+    """The save may replace a complete step. The origin keeps that, hidden, until the upload."""
     is_by_gateway: bool = False
     has_ttl: bool = False
     skips_upload: bool = False
@@ -361,7 +361,7 @@ class Oracle:
         """Rule 2: the origin has a marker at every moment. `_check_origins` has found its parts."""
         for marker in (f"{it}/.metadata" for it in intent.saves if intent.is_replacement):
             old = self._before.checkpoints.get(marker)
-            is_covered = old and old.is_stored and self.is_certain(*old.files) and self._world.space(marker).overwrite
+            is_covered = old and old.is_stored and self.is_certain(*old.files)
             if is_covered and self._world.read_home(marker) is None:
                 raise Finding(f"rule 2: the origin has lost {marker} to the save that replaces it")
 

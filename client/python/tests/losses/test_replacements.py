@@ -41,7 +41,7 @@ def weights(world: World) -> tuple[int, int]:
 
 
 @pytest.mark.filterwarnings("error:this leaves the run")
-@pytest.mark.parametrize("space", [Space("x", overwrite=True, slow=True)])
+@pytest.mark.parametrize("space", [Space("x", overwrite=True, slow=True), Space("x", slow=True)])
 @pytest.mark.parametrize("is_rebuilt", [False, True])
 def test_the_origin_keeps_a_replaced_step_until_it_has_the_new_save(
     site: Site, monkeypatch: pytest.MonkeyPatch, space: Space, is_rebuilt: bool

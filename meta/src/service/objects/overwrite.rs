@@ -23,17 +23,20 @@ const PAUSE_PERIOD_MS: u64 = 5_000;
 const PAUSE_MS: u64 = 1_000;
 
 /// The terms that a put asks for, in a namespace that `overwrites` or not. `None` creates the object once.
+///
+/// A marker may replace a named version in any namespace. A delete and a put would leave the origin without the checkpoint.
 pub(super) fn requested(request: &v1::OpenObjectRequest, overwrites: bool) -> Result<Option<Overwrite>, Refusal> {
     use v1::open_object_request::Condition as Asked;
     let condition = match &request.condition {
-        Some(Asked::IfVersion(_)) if !overwrites => {
+        Some(Asked::IfVersion(_)) if !overwrites && request.named == 0 => {
             return Err(Refusal::malformed("the namespace", "one with the option overwrite for if_version", "another"));
         }
         Some(Asked::IfVersion(version)) => Condition::Version(version.clone().try_into()?),
         Some(Asked::IfAbsent(true)) => Condition::Absent,
         Some(Asked::IfAbsent(false)) | None => Condition::Any,
     };
-    Ok(overwrites.then_some(Overwrite { condition, in_origin: None }))
+    let may_replace = overwrites || matches!(condition, Condition::Version(_));
+    Ok(may_replace.then_some(Overwrite { condition, in_origin: None }))
 }
 
 /// The terms of a put whose key has no record, before the origin is asked for the version that it expects.
