@@ -270,7 +270,8 @@ mod tests {
         ]
         .map(|call| format!("/quarry.v1.Control/{call}"));
         // A damage report alone changes nothing: the data node verifies the copy itself.
-        let data_node_calls = ["RegionRecord", "ReportDamage"].map(|call| format!("/quarry.v1.DataNode/{call}"));
+        let data_node_calls =
+            ["RegionRecord", "ReadFrames", "ReportDamage"].map(|call| format!("/quarry.v1.DataNode/{call}"));
         let durable_calls = ["Durability/Locate", "Journal/ReadPage", "Journal/ReleaseTickets"]
             .map(|call| format!("/quarry.v1.{call}"));
         // The first opens a bounded number of read-only endpoints.
