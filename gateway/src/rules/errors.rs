@@ -46,7 +46,7 @@ pub(crate) fn failed(error: impl Into<ObjectError>) -> S3Error {
         && let Refusal::Forbidden(it) = &**refusal
     {
         let needed = it.expected.join(" or ");
-        return refuse(403, "AccessDenied", format!("the gateway's credentials must be those of: {needed}"));
+        return refuse(403, "AccessDenied", format!("the gateway's credentials do not allow this, it needs: {needed}"));
     }
     let (status, code) = classify(&error);
     let mut reply = refuse(status, code, &error);

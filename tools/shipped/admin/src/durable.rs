@@ -181,16 +181,26 @@ pub fn warnings(nodes: &[v1::DataNodeStatus]) -> Vec<String> {
     warnings
 }
 
-/// The finding that a meta node's folder does not last.
-pub(crate) fn volatile_folder(reply: &v1::StatusReply) -> Option<String> {
-    if !reply.is_volatile {
-        return None;
-    }
-    Some(format!(
-        "the folder of meta node {} is in memory or in a container's own layer, and the cluster takes durable data only \
-         while most voters have lasting folders: move node.data_dir to a disk or volume",
-        reply.node
-    ))
+/// The findings that the folders of meta nodes do not last, given the `replies` of all that have answered.
+pub(crate) fn volatile_folders(replies: &[&v1::StatusReply]) -> Vec<String> {
+    let volatile: Vec<u64> = replies.iter().filter(|reply| reply.is_volatile).map(|reply| reply.node).collect();
+    let voters = replies
+        .iter()
+        .filter_map(|reply| reply.groups.first())
+        .map(|it| it.members.len().saturating_sub(it.learners.len()))
+        .max();
+    let effect = if voters.is_some_and(|voters| 2 * volatile.len() >= voters) {
+        "durable puts fail, because no majority of the voters has lasting folders"
+    } else {
+        "the cluster takes durable data only while most voters have lasting folders"
+    };
+    let finding = |node| {
+        format!(
+            "the folder of meta node {node} is in memory or in a container's own layer, and {effect}: move node.data_dir to \
+             a disk or volume"
+        )
+    };
+    volatile.into_iter().map(finding).collect()
 }
 
 pub(crate) fn is_nearly_full(journal: &v1::JournalStatus) -> bool {

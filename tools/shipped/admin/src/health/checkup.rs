@@ -61,7 +61,7 @@ impl Checkup {
             checkup.warn("space", super::largest_users::warnings(leader, footprints));
         }
         checkup.warn("meta disk", metas.iter().filter_map(|(_, reply)| reply.disk_warning.clone()));
-        checkup.warn("meta disk", metas.iter().filter_map(|(_, reply)| durable::volatile_folder(reply)));
+        checkup.warn("meta disk", durable::volatile_folders(&Vec::from_iter(metas.iter().map(|(_, reply)| *reply))));
         checkup.warn("drain", data_nodes.iter().filter_map(drain_warning));
         if !metas.is_empty() && metas.iter().all(|(_, reply)| reply.upgrade_unfinished) {
             checkup.warn("upgrade", [UNFINISHED_UPGRADE.to_owned()]);

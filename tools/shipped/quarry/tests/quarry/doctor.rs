@@ -74,6 +74,10 @@ async fn doctor_checks_every_node_and_names_a_dead_one() {
         ["meta node", "data node", "data path", "namespace"].map(|check| of(&report, check)[0]["state"].as_str());
     assert_eq!((code(&output), states), (0, ["ok", "ok", "ok", "warn"].map(Some)), "{report}");
 
+    let without_fabric = ["--credentials", limited.to_str().unwrap(), "--provider", "nonesuch"];
+    let (output, report) = doctor(&[&named[..], &without_fabric].concat(), dir.path());
+    assert_eq!((code(&output), &of(&report, "provider")[0]["state"]), (0, &"warn".into()), "{report}");
+
     let pid = up.pids()[1];
     let process = rustix::process::Pid::from_raw(i32::try_from(pid).unwrap()).unwrap();
     rustix::process::kill_process(process, rustix::process::Signal::KILL).unwrap();

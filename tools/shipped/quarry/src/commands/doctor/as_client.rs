@@ -2,14 +2,21 @@
 //!
 //! `quarry doctor` uses this if the caller is no administrator, and so may not ask the nodes for their status.
 
-use super::{cluster::call_remedy, finding::Finding, reads};
+use super::{
+    cluster::call_remedy,
+    finding::{Finding, State},
+    reads,
+};
 use futures::future::join_all;
 use quarry_admin as admin;
 use quarry_admin::{reach, regions, regions::Known};
 use quarry_client::Cluster;
 use quarry_proto::v1;
 use quarry_trust::Trust;
-use quarry_wire::ids::{FeedNumber, NodeId};
+use quarry_wire::{
+    certificate::Role,
+    ids::{FeedNumber, NodeId},
+};
 use std::time::Duration;
 
 pub(super) async fn check(cluster: &Cluster, trust: &Trust, timeout: Duration, findings: &mut Vec<Finding>) {
@@ -30,6 +37,16 @@ pub(super) async fn check(cluster: &Cluster, trust: &Trust, timeout: Duration, f
     findings.extend(join_all(changes.data_nodes.iter().map(|node| data_node(trust, node, timeout))).await);
     findings.extend(Box::pin(reads::check(cluster, trust, timeout)).await);
     let known = Known::of(changes.clone());
+    if known.are_keys_withheld && trust.identity().is_some_and(|it| !it.is(Role::Writer)) {
+        // The data nodes serve all that this client does.
+        for finding in findings.iter_mut().filter(|it| FABRIC_CHECKS.contains(&it.check) && it.state == State::Fail) {
+            *finding = Finding::warn(
+                finding.check,
+                &finding.found,
+                "nothing, because a limited reader does not use the fabric",
+            );
+        }
+    }
     for node in known.nodes.iter().filter(|node| node.alive) {
         let warning = known.first_record(NodeId(node.node)).and_then(|it| regions::loopback_warning(&node.address, it));
         findings.extend(warning.map(|found| Finding::warn("fabric.bind", found, "tell an administrator")));
@@ -45,6 +62,8 @@ pub(super) async fn check(cluster: &Cluster, trust: &Trust, timeout: Duration, f
     findings.push(Finding::warn("cluster", "releases, clocks and health were not checked", admin::ADMINISTRATOR));
 }
 
+/// The checks of this host's own fabric.
+const FABRIC_CHECKS: [&str; 4] = ["libfabric", "provider", "card", "round trip"];
 const META: &str = "meta node";
 
 fn meta(cluster: &Cluster, address: &str, reply: &v1::DescribeReply) -> Finding {

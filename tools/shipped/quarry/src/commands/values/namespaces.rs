@@ -227,7 +227,7 @@ fn usage_text(footprints: &[v1::Footprint]) -> String {
 /// The table has the column `origin` only if some namespace holds objects, and `overwrite` only if one has that
 /// option.
 fn text(all: &[Described]) -> String {
-    let header = ["id", "name", "class", "copies", "least", "quota", "origin", "overwrite"];
+    let header = ["id", "name", "class", "copies", "min copies", "quota", "origin", "overwrite"];
     let mut columns = header.len();
     if all.iter().all(|it| !it.overwrites) {
         columns -= 1;

@@ -195,7 +195,11 @@ impl Markers {
                 }
                 Some(Earlier::Object(objects, stat)) => {
                     marker.earlier_checksum.set(stat.checksum);
-                    delete_marker(objects, &stat).await.map(|()| true)
+                    delete_marker(objects, &stat).await?;
+                    // The command may be killed before it can report anything else.
+                    let removed = format!("{} is removed until its parts are replaced", stat.key);
+                    warn(&printable(&format!("{removed}; if the command ends early, repeat it")), self.format);
+                    Ok(true)
                 }
                 None => Ok(false),
             };
