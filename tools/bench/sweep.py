@@ -10,6 +10,13 @@ disk     the same for the data nodes' disks
 failed   calls that failed in whole or in part; their messages follow the row
 slowest  seconds of the slowest call
 CPU      seconds that callers and nodes used, and the idle share of the machine; near 0, rates may be too low
+
+With --teams, a team works first alone and then beside a neighbour, which has another host and namespace. These cells
+have fixed sizes, and fail if the team misses its aim, if the neighbour starves, or if a call fails:
+
+alone, beside  the seconds of the team's calls, or an engine's hit rate
+aim            the bound for the latter
+neighbour      its rate, as a share of its due: its own link, half of the bottleneck, or what the engine leaves
 """
 
 import argparse
@@ -28,19 +35,25 @@ from harness.command_line import folder, output_file, positive, print_row, write
 from harness.waits import TIMEOUT
 from overload.cell import BOTTLENECKS, WORKLOADS, Cell, Figures
 from overload.measure import measure
+from overload.neighbours import measure_teams
+from overload.teams import TEAM_WORKLOADS, TeamCell, TeamFigures
 
 # With the default sizes, the queue of 16 callers lasts 43 s, which is beyond every fixed timer of a transfer.
 CALLERS_MIN, CALLERS_MAX = 4, 16
 
 
 def parse() -> argparse.Namespace:
+    plain = [f"{name:13}{workload.meaning}" for name, workload in WORKLOADS.items()]
+    teams = [f"{name:13}{workload.meaning}" for name, workload in TEAM_WORKLOADS.items()]
     parser = argparse.ArgumentParser(
         description=__doc__,
-        epilog="\n".join(f"{name:13}{workload.meaning}" for name, workload in WORKLOADS.items()),
+        epilog="\n".join(["workloads:", *plain, "", "with two teams:", *teams]),
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     add = parser.add_argument
-    add("--workloads", nargs="+", choices=WORKLOADS, default=list(WORKLOADS), metavar="NAME", help="[default: all]")
+    choose = parser.add_mutually_exclusive_group().add_argument
+    choose("--workloads", nargs="+", choices=WORKLOADS, default=list(WORKLOADS), metavar="NAME", help="[default: all]")
+    choose("--teams", nargs="*", choices=TEAM_WORKLOADS, metavar="NAME", help="runs these cells with two teams, or all")
     add("--bottlenecks", nargs="+", choices=BOTTLENECKS, default=BOTTLENECKS, help="[default: both]")
     add("--loads", nargs="+", type=float, default=[0.5, 1, 4, 16], help="[default: 0.5 1 4 16]")
     add("--callers", type=positive, help=f"[default: twice the load, from {CALLERS_MIN} to {CALLERS_MAX}]")
@@ -52,7 +65,7 @@ def parse() -> argparse.Namespace:
     add("--dir", type=folder, default=Options.dir, help="a folder on a disk, for the journals [default: %(default)s]")
     add("--logs", type=folder, help="keeps the nodes' logs and the callers' debug logs below this folder")
     add("--out", type=output_file, help="a JSON file to write too, if all cells finish")
-    add("--cell", type=lambda text: Cell(**json.loads(text)), help=argparse.SUPPRESS)
+    add("--cell", type=int, help=argparse.SUPPRESS)
     args = parser.parse_args()
     if not all(0 < load <= 1000 for load in args.loads):
         parser.error("a load must be above 0, and at most 1000")
@@ -61,7 +74,15 @@ def parse() -> argparse.Namespace:
     return args
 
 
-def cells_of(args: argparse.Namespace) -> list[Cell]:
+def cells_of(args: argparse.Namespace) -> list[Cell | TeamCell]:
+    if args.teams is not None:
+        return [
+            TeamCell(name, bottleneck)
+            for name in args.teams or TEAM_WORKLOADS
+            for bottleneck in TEAM_WORKLOADS[name].bottlenecks
+            if bottleneck in args.bottlenecks
+        ]
+
     def callers(load: float) -> int:
         return args.callers or min(max(round(2 * load), CALLERS_MIN), CALLERS_MAX)
 
@@ -74,74 +95,94 @@ def cells_of(args: argparse.Namespace) -> list[Cell]:
     ]
 
 
-def run_in_sandbox(cell: Cell, args: argparse.Namespace) -> int:
+def run_in_sandbox(cell: Cell | TeamCell, args: argparse.Namespace) -> int:
     try:
-        print(json.dumps(asdict(measure(cell, args.dir, is_verbose=bool(args.logs)))))
+        if isinstance(cell, TeamCell):
+            print(json.dumps(asdict(measure_teams(cell, args.dir, is_verbose=bool(args.logs)))))
+        else:
+            print(json.dumps(asdict(measure(cell, args.dir, is_verbose=bool(args.logs)))))
     finally:
         for log in Path().glob("*.log") if args.logs else []:
-            shutil.copy(log, args.logs / f"{cell.name}-{cell.bottleneck}-{cell.load:g}-{log.name}")
+            shutil.copy(log, args.logs / f"{cell.label}-{log.name}")
     return 0
 
 
-def run_in_child(cell: Cell) -> Figures | str:
+def run_in_child(number: int, cell: Cell | TeamCell) -> Figures | TeamFigures | str:
     """Returns the figures, or why there are none."""
-    command = [sys.executable, *sys.argv, "--cell", json.dumps(asdict(cell))]
+    command = [sys.executable, *sys.argv, "--cell", str(number)]
     try:
         done = subprocess.run(command, text=True, capture_output=True, timeout=cell.patience + 2 * TIMEOUT)
     except subprocess.TimeoutExpired as error:
         return str(error)
-    return done.stderr if done.returncode else Figures(**json.loads(done.stdout.splitlines()[-1]))
+    if done.returncode:
+        return done.stderr
+    fields = json.loads(done.stdout.splitlines()[-1])
+    return TeamFigures(**fields) if isinstance(cell, TeamCell) else Figures(**fields)
 
 
-def report(cell: Cell, figures: Figures | str) -> bool:
-    """Returns whether the cell holds."""
-    label = f"{cell.name:11}", cell.bottleneck, f"{cell.load:3g}"
-    if isinstance(figures, str):
-        print_row(*label, "did not finish")
-        print(figures, flush=True)
-        return False
+def report(cell: Cell | TeamCell, figures: Figures | TeamFigures | str) -> tuple[bool, dict[str, float]]:
+    """Prints the cell's row. Returns whether the cell holds, and its figures by the names of their cases."""
+    label = [f"{cell.name:11}", cell.bottleneck] + ([f"{cell.load:3g}"] if isinstance(cell, Cell) else [])
+    match cell, figures:
+        case Cell() as cell, Figures() as figures:
+            faults, (columns, cases) = cell.faults(figures), describe(cell, figures)
+        case TeamCell() as cell, TeamFigures() as figures:
+            faults, (columns, cases) = cell.faults(figures), describe_teams(cell, figures)
+        case _:
+            print_row(*label, "did not finish")
+            print(figures, flush=True)
+            return False, {}
 
-    faults = cell.faults(figures)
     notes = [f"{name} {value:.2f}" for name, value in figures.more.items()] + [f"FALLS: {it}" for it in faults]
-    ratios = (f"{it:.2f}" for it in (figures.useful, figures.wire, figures.disk))
-    failed, cpu = f"{sum(figures.errors.values())} of {figures.calls}", f"{figures.cpu_s:.0f}; {figures.cpu_idle:.2f}"
-    print_row(*label, *ratios, failed, f"{figures.slowest_s:.1f}", cpu, ", ".join(notes))
+    print_row(*label, *columns, ", ".join(notes))
     for message, count in figures.errors.items():
         print(f"{count:8} x {message}", flush=True)
-    return not faults
+    return not faults, cases
 
 
-def save(file: Path, finished: list[tuple[Cell, Figures]]) -> None:
-    cases: dict[str, float] = {}
-    for cell, figures in finished:
-        case = f"sweep/{cell.name}/{cell.bottleneck}/load{cell.load:g}/callers{cell.callers}"
-        cases |= {f"{case}/{it}": getattr(figures, it) for it in ("useful", "wire", "disk", "slowest_s", "cpu_idle")}
-        cases[f"{case}/failed"] = sum(figures.errors.values()) / figures.calls
-    write_figures(file, cases)
+def describe(cell: Cell, figures: Figures) -> tuple[list[str], dict[str, float]]:
+    """Returns the columns of the row, and the cases."""
+    failed = sum(figures.errors.values())
+    columns = [f"{it:.2f}" for it in (figures.useful, figures.wire, figures.disk)]
+    columns += [f"{failed} of {figures.calls}", f"{figures.slowest_s:.1f}"]
+    columns += [f"{figures.cpu_s:.0f}; {figures.cpu_idle:.2f}"]
+
+    case = f"sweep/{cell.name}/{cell.bottleneck}/load{cell.load:g}/callers{cell.callers}"
+    cases = {f"{case}/{it}": getattr(figures, it) for it in ("useful", "wire", "disk", "slowest_s", "cpu_idle")}
+    return columns, cases | {f"{case}/failed": failed / figures.calls}
+
+
+def describe_teams(cell: TeamCell, figures: TeamFigures) -> tuple[list[str], dict[str, float]]:
+    failed = sum(figures.errors.values())
+    times = figures.alone, figures.beside, cell.aim(figures.alone)
+    columns = [f"{it:.0%}" if cell.has_hits else f"{it:.3g} s" for it in times]
+    columns += [str(failed), f"{figures.cpu_idle:.2f}"]
+
+    values = {"alone": figures.alone, "beside": figures.beside, "failed": failed, "cpu_idle": figures.cpu_idle}
+    return columns, {f"teams/{cell.name}/{cell.bottleneck}/{name}": it for name, it in (values | figures.more).items()}
 
 
 def main() -> None:
     args = parse()
-    if args.cell:
-        sandbox.run(lambda: run_in_sandbox(args.cell, args))
+    cells = cells_of(args)
+    if args.cell is not None:
+        sandbox.run(lambda: run_in_sandbox(cells[args.cell], args))
     if args.binaries:
         os.environ["QUARRY_BIN"] = str(args.binaries)
     if args.package:
         os.environ["PYTHONPATH"] = str(args.package)
 
-    cells = cells_of(args)
-    print_row("workload", "bottleneck", "load", "useful", "wire", "disk", "failed", "slowest", "CPU", "notes")
-    held, finished = 0, []
+    if args.teams is None:
+        print_row("workload", "bottleneck", "load", "useful", "wire", "disk", "failed", "slowest", "CPU", "notes")
+    else:
+        print_row("workload", "bottleneck", "alone", "beside", "aim", "failed", "idle CPU", "notes")
     with ThreadPoolExecutor(args.jobs) as pool:
-        for cell, figures in zip(cells, pool.map(run_in_child, cells), strict=True):
-            held += report(cell, figures)
-            if isinstance(figures, Figures):
-                finished.append((cell, figures))
+        reports = list(map(report, cells, pool.map(run_in_child, range(len(cells)), cells)))
 
-    if args.out and len(finished) == len(cells):
-        save(args.out, finished)
-    if held < len(cells):
-        sys.exit(f"{len(cells) - held} of {len(cells)} cells fell")
+    if args.out and all(cases for _, cases in reports):
+        write_figures(args.out, {case: value for _, cases in reports for case, value in cases.items()})
+    if fallen := sum(not holds for holds, _ in reports):
+        sys.exit(f"{fallen} of {len(cells)} cells fell")
 
 
 if __name__ == "__main__":

@@ -72,6 +72,7 @@ run_long() {
             step sweep "${python[@]}" tools/bench/sweep.py --jobs 2
             step many-writers "${python[@]}" tools/bench/sweep.py --workloads save --loads 256 --callers 256 --object 8
             step many-readers "${python[@]}" tools/bench/sweep.py --workloads load origin --loads 256 --callers 256 --object 8
+            step teams "${python[@]}" tools/bench/sweep.py --teams
             step training "${python[@]}" tools/bench/training.py
             ;;
         soak) step soak env QUARRY_BIN="$target/debug" "$target/python/bin/python" tools/bench/soak.py --seed "${QUARRY_SEED:-1}" ;;

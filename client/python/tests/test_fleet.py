@@ -12,6 +12,7 @@ from fleet.options import Options, Verb
 from fleet.trace import Request, ideal_lru
 from greed.figures import growth
 from overload.cell import Cell, Figures
+from overload.teams import TeamCell, TeamFigures
 
 BLOCK = 1 << 20
 OPTIONS = Options(block=BLOCK >> 10, copies=2)
@@ -60,6 +61,16 @@ def test_only_calls_of_values_may_fail_under_overload_and_the_rate_must_hold() -
     assert saves.faults(shed) == replace(puts, load=0.5).faults(shed) == ["failures"]
     assert puts.faults(shed) == []
     assert puts.faults(replace(shed, useful=0.3)) == ["rate"]
+
+
+def test_a_team_may_lose_half_of_a_bottleneck_but_nothing_to_a_slow_link_and_its_neighbour_must_not_starve() -> None:
+    halved = TeamFigures(alone=4, beside=8, cpu_idle=1, errors={}, more={"neighbour": 1})
+    assert TeamCell("share-save", "links").faults(halved) == []
+    assert TeamCell("slow-save", "links").faults(halved) == ["team"]
+
+    engine = TeamCell("engine", "links")
+    assert engine.faults(replace(halved, alone=1, beside=0.9)) == ["team"]
+    assert engine.faults(replace(halved, alone=1, beside=1, more={"neighbour": 0.3})) == ["neighbour"]
 
 
 def test_a_sawtooth_levels_off_but_a_leak_does_not_even_behind_the_peak_of_a_catch_up() -> None:

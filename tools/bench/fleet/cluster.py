@@ -70,9 +70,13 @@ class Cluster:
             self._wait_ready(node)
 
     def create_namespaces(self, object_copies: int = OBJECT_COPIES) -> None:
-        copies, create = self.options.copies, f"{AS_ADMIN} quarry namespace create"
-        retry(f"{create} {BLOCKS} --copies {copies} --min-copies {self.options.least or copies}")
-        retry(f"{create} {OBJECTS} --class objects --upload manual --copies {object_copies}")
+        copies, least = self.options.copies, self.options.least or self.options.copies
+        retry(f"{AS_ADMIN} quarry namespace create {BLOCKS} --copies {copies} --min-copies {least}")
+        self.create_objects(OBJECTS, object_copies)
+
+    def create_objects(self, name: str, copies: int = OBJECT_COPIES) -> None:
+        (ORIGIN.parent / name).mkdir(exist_ok=True)
+        retry(f"{AS_ADMIN} quarry namespace create {name} --class objects --upload manual --copies {copies}")
 
     def drain(self, node: int) -> None:
         """Waits until the node is empty."""

@@ -4,4 +4,8 @@ cell       one workload, bottleneck and load: its schedule of calls, its figures
 callers    the processes that make the calls
 rig        the cluster with its bottleneck, and an engine's traffic
 measure    prepares a cell's cluster and runs the cell
+
+teams      the cells with two teams, their figures and their verdict
+hosts      the process of each team
+neighbours runs such a cell
 """

@@ -12,8 +12,9 @@ from functools import cache
 from fleet.clients import enter
 from fleet.cluster import BLOCKS, CLUSTER_FILE, CREDENTIALS, OBJECTS
 from fleet.figures import Call
+from harness.waits import TIMEOUT
 
-from .cell import CALL_VALUES, VALUE_BYTES, Cell
+from .cell import CALL_VALUES, READS, VALUE_BYTES, Cell, Operation
 from .rig import DURABLE, GATEWAY_SOCKET, connect
 
 # The default of the AWS SDKs.
@@ -35,15 +36,23 @@ def _pattern(size: int) -> memoryview:
     return memoryview(random.Random(0).randbytes(PATTERN_BYTES) * (size // PATTERN_BYTES + 2))
 
 
+def fill_journals(numbers: range, size: int, namespace: str = OBJECTS) -> None:
+    """Saves the objects of these calls."""
+    with connect() as client:
+        objects = client.objects(namespace)
+        for number in numbers:
+            objects.put(key_of(number), content(number, size), timeout=TIMEOUT)
+
+
 class Caller:
-    def __init__(self, cell: Cell) -> None:
+    def __init__(self, operation: Operation, size: int, namespace: str = OBJECTS) -> None:
         from quarry_store.blocks import BlockClient
 
-        self.operation, self.size = cell.workload.operation, cell.call_bytes
-        self.target = bytearray(0 if cell.workload.is_write else self.size)
+        self.operation, self.size = operation, size
+        self.target = bytearray(size if operation in READS else 0)
         match self.operation:
             case "save" | "load":
-                self.objects = connect().objects(OBJECTS)
+                self.objects = connect().objects(namespace)
             case "durable put" | "cache put":
                 self.values = connect().namespace(DURABLE if self.operation == "durable put" else BLOCKS)
             case "block store":
@@ -105,11 +114,15 @@ class Caller:
 _callers: dict[int, Caller] = {}
 
 
-def start(cell: Cell, host: int, numbers: range, is_verbose: bool) -> None:
+def enter_and_log(host: int, is_verbose: bool) -> None:
     enter(host)
     logging.basicConfig(level=logging.DEBUG if is_verbose else logging.WARNING, format="%(asctime)s %(message)s")
+
+
+def start(cell: Cell, host: int, numbers: range, is_verbose: bool) -> None:
+    enter_and_log(host, is_verbose)
     _pattern(cell.call_bytes)
-    _callers.update({number: Caller(cell) for number in numbers})
+    _callers.update({number: Caller(cell.workload.operation, cell.call_bytes) for number in numbers})
 
 
 def offer(cell: Cell, began: float) -> list[Call]:

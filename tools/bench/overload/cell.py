@@ -6,6 +6,7 @@ from typing import Literal
 from fleet.options import MIB, OBJECT_COPIES
 
 Operation = Literal["save", "load", "durable put", "cache put", "block store", "S3 put", "S3 get"]
+READS = ("load", "S3 get")
 BOTTLENECKS = ("links", "disks")
 VALUE_BYTES, CALL_VALUES = 256 << 10, 16
 # Calls of values arrive for twice their timeout, so that late calls meet the remains of failed ones.
@@ -24,7 +25,7 @@ class Workload:
 
     @property
     def is_write(self) -> bool:
-        return self.operation not in ("load", "S3 get")
+        return self.operation not in READS
 
     @property
     def has_deadline(self) -> bool:
@@ -74,6 +75,10 @@ class Cell:
     @property
     def workload(self) -> Workload:
         return WORKLOADS[self.name]
+
+    @property
+    def label(self) -> str:
+        return f"{self.name}-{self.bottleneck}-{self.load:g}"
 
     @property
     def call_bytes(self) -> int:

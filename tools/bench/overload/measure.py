@@ -9,7 +9,7 @@ from concurrent.futures import ProcessPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 
-from fleet.cluster import BLOCKS, OBJECTS, ORIGIN
+from fleet.cluster import BLOCKS, ORIGIN
 from fleet.disks import disk_bytes
 from fleet.figures import ERROR_CHARS_MAX, Call
 from fleet.model import idle_seconds
@@ -36,7 +36,7 @@ def measure(cell: Cell, folder: str, is_verbose: bool) -> Figures:
     if cell.name == "origin":
         _fill_origin(cell)
     elif not cell.workload.is_write:
-        _fill_journals(cell, range(cell.calls))
+        callers.fill_journals(range(cell.calls), cell.call_bytes)
     run.slow_down()
     return run.offer()
 
@@ -80,14 +80,14 @@ class Run:
             slowest_s=max(call.seconds for call in calls),
             cpu_s=spent["cpu"],
             cpu_idle=spent["idle"] / seconds,
-            errors=_count_errors(calls),
+            errors=count_errors(calls),
             more={"repair's share": 1 - done / useful} if spent["repaired"] else {},
         )
 
     def during_repair(self) -> Figures:
         """The lost node had a copy of half of an earlier checkpoint of the same size."""
         rig = self.rig
-        _fill_journals(self.cell, range(self.cell.calls, 2 * self.cell.calls))
+        callers.fill_journals(range(self.cell.calls, 2 * self.cell.calls), self.cell.call_bytes)
         lost = rig.nodes.pop()
         self.slow_down()
         rig.cluster.stop(lost)
@@ -121,13 +121,6 @@ class Run:
         }
 
 
-def _fill_journals(cell: Cell, numbers: range) -> None:
-    with connect() as client:
-        objects = client.objects(OBJECTS)
-        for number in numbers:
-            objects.put(callers.key_of(number), callers.content(number, cell.call_bytes), timeout=TIMEOUT)
-
-
 def _fill_origin(cell: Cell) -> None:
     for number in range(cell.calls):
         with (ORIGIN / callers.key_of(number)).open("wb") as file:
@@ -144,7 +137,7 @@ def _cached_bytes() -> int:
         return sum(MIB if key.startswith("old/") else VALUE_BYTES for key in client.namespace(BLOCKS).list())
 
 
-def _count_errors(calls: list[Call]) -> dict[str, int]:
+def count_errors(calls: list[Call]) -> dict[str, int]:
     """Messages that differ only in their numbers are of one kind, for which the first one stands."""
     kinds = defaultdict(list)
     for call in calls:

@@ -59,6 +59,15 @@ class Rig:
             else:
                 self.disks.limit(pid, share)
 
+    def add_node(self, disk_mib_s: float) -> None:
+        """Its link is like that of the first node."""
+        node = self.nodes[-1] + 1
+        self.network.plug(node)
+        self.network.shape(node, self.network.mbit[FIRST_NODE])
+        self.cluster.add_nodes([node], REGION_MIB)
+        self.disks.limit(self.cluster.processes[node].pid, disk_mib_s)
+        self.nodes.append(node)
+
     def start_gateway(self, host: int) -> None:
         command = f"quarry gateway --socket {GATEWAY_SOCKET} --cluster {CLUSTER_FILE} --credentials {CREDENTIALS}"
         self.network.host(host).start("gateway", *command.split()).wait_until_ready(Path(GATEWAY_SOCKET).exists)
