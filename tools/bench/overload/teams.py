@@ -70,7 +70,13 @@ TEAM_WORKLOADS = {
         bottlenecks=BOTTLENECKS,
     ),
     "engine": TeamWorkload(
-        "an engine's hits, while 32 ranks load through the same links",
+        "an engine's hits, while 24 ranks load from the journals through the same links",
+        "engine",
+        neighbour=Job("load", 24, 48),
+        mib_s=72,
+    ),
+    "engine-short": TeamWorkload(
+        "the same beside 32 ranks whose reads are so short that they begin in the nodes' memory",
         "engine",
         neighbour=Job("load", 32, 32),
         mib_s=72,
