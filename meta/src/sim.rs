@@ -24,7 +24,7 @@ use crate::{
     shard::{
         HostedShard,
         allowance::{NodeBounds, PageRequest},
-        page_queue::PageQueue,
+        page_queue::{PageQueue, Writer},
         read_leases,
         read_leases::Leased,
     },
@@ -46,8 +46,9 @@ use quarry_proto::{
 };
 use quarry_raft::{Group, GroupId, GroupStatus, Host, LogIndex, RaftError, RaftNodeId, Timing};
 use quarry_wire::{
-    ids::{GrantId, NamespaceId, NodeId, ShardId, SlotIndex},
+    ids::{GrantId, NamespaceId, NodeId, ShardId, SlotIndex, WriterId},
     key::Key,
+    sharing,
     units::LogTime,
 };
 use std::{
@@ -153,11 +154,12 @@ impl SimPageQueue {
     /// [`Queued`] if the turn has not come by `until`.
     pub async fn grant(
         &self,
+        (id, namespace, host): (WriterId, NamespaceId, sharing::Host),
         waited: Duration,
         until: Instant,
         place: impl FnOnce(&BTreeSet<NodeId>) -> (GrantId, Vec<NodeId>),
     ) -> Result<(GrantId, Vec<NodeId>), Queued> {
-        let turn = self.queue.wait(&self.request, waited, until).await?;
+        let turn = self.queue.wait(Writer { id, namespace, host }, self.request.clone(), waited, until).await?;
         let (grant, holders) = place(&turn.allotment.busy);
         turn.record_grant(grant, holders.clone(), self.request.slot_bytes, 1);
         Ok((grant, holders))

@@ -458,6 +458,8 @@ async fn mutated_durable_requests_lose_no_page() {
     send_mutants(node, "/quarry.v1.Journal/ReadPage", &read, seed).await;
     send_mutants(node, "/quarry.v1.Journal/ReleaseTickets", &v1::ReleaseTicketsRequest { tickets: vec![7] }, seed)
         .await;
+    let report = v1::ReportReadRequest { bytes: 5, took_ms: 1, budget_ms: 1_000 };
+    send_mutants(node, "/quarry.v1.Journal/ReportRead", &report, seed).await;
     let page = v1::Page { name: Some(name), payload_bytes: 5, ..Default::default() };
     // The node has used higher sequence numbers, so the shard must ignore the wrong checksum.
     let incarnation = calls::node_status(node).await.unwrap().regions[0].incarnation;

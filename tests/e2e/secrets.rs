@@ -236,6 +236,7 @@ impl Scene {
         listener.make("LookupShards", v1::LookupShardsRequest { items: vec![lookup] }).await;
         listener.make("ReportPaths", v1::ReportPathsRequest { writer: owner, ..Default::default() }).await;
         listener.make("ReleaseTickets", v1::ReleaseTicketsRequest { tickets: vec![1] }).await;
+        listener.make("ReportRead", v1::ReportReadRequest { bytes: 1, took_ms: 1, budget_ms: 1_000 }).await;
         let items = vec![v1::DeleteItem { key: "other".into(), expected: None }];
         listener
             .make("Delete", v1::DeleteRequest { shard, request: Some(raw.request().await), namespace, items })

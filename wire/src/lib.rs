@@ -25,6 +25,7 @@ pub mod owner;
 pub mod page;
 pub mod region;
 pub mod runs;
+pub mod sharing;
 pub mod signed;
 pub mod units;
 pub mod version;

@@ -46,6 +46,8 @@ pub const SERVED_BYTES_MAX: u64 = 3 << 20;
 const _: () = assert!(SERVED_BYTES_MAX < MESSAGE_BYTES_MAX as u64);
 /// A page or range of up to this size is streamed: a read by RDMA would cost another round trip.
 pub const STREAMED_BYTES_MAX: u64 = 64 << 10;
+/// Maximum slow client hosts that a heartbeat or a status names.
+pub const SLOW_HOSTS_MAX: usize = 16;
 /// Maximum lifetime of a grant. Grants cannot be renewed.
 pub const GRANT_TTL_MAX: Duration = Duration::from_secs(30);
 /// A lane accepts new slabs for this long.

@@ -27,7 +27,7 @@ use crate::{
     boxed,
     endpoints::{Endpoints, buffers::Buffer},
     error::GetError,
-    limits::patience::Patience,
+    limits::deadline::Deadline,
     session::Session,
     types::{Got, Value},
 };
@@ -160,7 +160,7 @@ impl Reader {
         &self,
         page: PageGet,
         into: &mut Option<Buffer>,
-        patience: &Patience,
+        deadline: &Deadline,
     ) -> Result<Option<PageBytes>, GetError> {
         let PageGet { namespace, key, access, range, located, waits_for_holders } = page;
         let mut gets = [PendingGet::new(key, into.take().map(Scatter::from))];
@@ -172,10 +172,10 @@ impl Reader {
         let is_overloaded = if gets[0].needs_resolve() { traffic.avoids_loads() } else { traffic.avoids_memory() };
         if access == Access::Scan || range.is_some() || is_overloaded {
             let start = range.as_ref().map_or(0, |range| range.start);
-            self.journal.read_page(namespace, &mut gets[0], located, range, patience).await;
+            self.journal.read_page(namespace, &mut gets[0], located, range, deadline).await;
             offset = if gets[0].is_done() { start } else { 0 };
         }
-        self.run(namespace, &mut gets, Source::Durable { waits_for_holders }, access == Access::Fresh, patience).await;
+        self.run(namespace, &mut gets, Source::Durable { waits_for_holders }, access == Access::Fresh, deadline).await;
         let [mut get] = gets;
         *into = get.into.take().map(Scatter::into_single);
         let page =
@@ -228,13 +228,13 @@ impl Reader {
         }
         let source =
             if self.is_durable(namespace) { Source::Durable { waits_for_holders: true } } else { Source::Cache };
-        self.run(namespace, gets, source, fresh, &Patience::fixed(deadline)).await;
+        self.run(namespace, gets, source, fresh, &Deadline::fixed(deadline)).await;
     }
 
     async fn get_all_pinned(&self, namespace: NamespaceId, gets: &mut [PendingGet]) {
         let Some(deadline) = self.deadline_or_fail(gets) else { return };
         let source = Source::Pinned { has_journals: self.is_durable(namespace) };
-        self.run(namespace, gets, source, false, &Patience::fixed(deadline)).await;
+        self.run(namespace, gets, source, false, &Deadline::fixed(deadline)).await;
     }
 
     /// The deadline of a call that begins now. Fails all gets if the session accepts no call.
@@ -255,7 +255,7 @@ impl Reader {
         gets: &mut [PendingGet],
         source: Source,
         fresh: bool,
-        patience: &Patience,
+        deadline: &Deadline,
     ) {
         let control = &self.session.control;
         let mut steps = Steps::new(source);
@@ -263,17 +263,17 @@ impl Reader {
         let mut event = Event::Began;
         loop {
             let now = Instant::now();
-            let deadline = patience.deadline();
-            event = match steps.next(event, gets, now >= deadline) {
+            let until = deadline.at();
+            event = match steps.next(event, gets, now >= until) {
                 Step::Resolve => {
-                    self.resolve_pending(namespace, gets, confirmation(fresh), deadline).await;
+                    self.resolve_pending(namespace, gets, confirmation(fresh), until).await;
                     Event::Resolved
                 }
                 Step::Fetch => {
                     let done = count_done(gets);
                     let refused = self.fetcher.fetch(namespace, gets, deadline).await;
-                    if patience.is_moving() && count_done(gets) == done {
-                        self.record_failed_fetch(now, patience);
+                    if deadline.is_moving() && count_done(gets) == done {
+                        self.record_failed_fetch(now, deadline);
                     }
                     failed_regions = if matches!(source, Source::Pinned { .. }) {
                         failed_regions_of_pins(gets, &refused)
@@ -283,13 +283,13 @@ impl Reader {
                     Event::Fetched { made_progress: count_done(gets) > done }
                 }
                 Step::LookUpRecords => {
-                    let allows_retry = self.records.any_allows_retry(control, &failed_regions, deadline).await;
+                    let allows_retry = self.records.any_allows_retry(control, &failed_regions, until).await;
                     Event::RecordsLookedUp { allows_retry }
                 }
-                Step::RefreshView => Event::ViewRefreshed { succeeded: control.describe(deadline).await.is_ok() },
+                Step::RefreshView => Event::ViewRefreshed { succeeded: control.describe(until).await.is_ok() },
                 Step::ReadJournals { round } => {
                     // Boxed to keep this large future out of the gets that memory serves.
-                    let may_repeat = Box::pin(self.journal.round(namespace, gets, round, patience)).await;
+                    let may_repeat = Box::pin(self.journal.round(namespace, gets, round, deadline)).await;
                     Event::JournalsRead { may_repeat }
                 }
                 Step::Done => return,
@@ -299,11 +299,10 @@ impl Reader {
 
     /// Records that memory has not supplied a page of an object. If slow links have used up most of the timeout, the
     /// journals get it anew.
-    fn record_failed_fetch(&self, began: Instant, patience: &Patience) {
+    fn record_failed_fetch(&self, began: Instant, deadline: &Deadline) {
         self.staged.traffic.record_failed_fetch(began.elapsed());
-        if self.fetcher.endpoints.has_read_since(began) && patience.left() < began.elapsed() {
-            patience.record_progress();
-            patience.record_failure();
+        if self.fetcher.endpoints.has_read_since(began) && deadline.left() < began.elapsed() {
+            deadline.record_setback();
         }
     }
 

@@ -10,7 +10,7 @@ use crate::{
     checksum,
     config::host::Clock,
     endpoints::{Direction, Endpoints, buffers::Buffer, transfer_time},
-    limits::patience::Patience,
+    limits::deadline::Deadline,
     metrics,
     read::{page_traffic::PageTraffic, value_pools::ValuePools},
     session::Session,
@@ -58,7 +58,7 @@ pub(crate) struct StagedRead<'a> {
     pub(crate) len: usize,
     pub(crate) crc: u32,
     /// The deadline of this read and of the stream that may follow.
-    pub(crate) patience: &'a Patience,
+    pub(crate) deadline: &'a Deadline,
     /// How long the node may complete no read, excluding transfer time.
     pub(crate) stall_timeout: Duration,
 }
@@ -114,13 +114,15 @@ struct Ticket<'a> {
     reader: &'a Arc<StagedReader>,
     node: NodeId,
     number: u64,
+    /// Whether the release must not wait for a request that carries it.
+    is_urgent: bool,
 }
 
 impl Drop for Ticket<'_> {
     fn drop(&mut self) {
         // Outside a runtime no call can start, and the ticket expires.
         if Handle::try_current().is_ok() {
-            self.reader.release(self.node, self.number);
+            self.reader.release(self);
         }
     }
 }
@@ -187,18 +189,18 @@ impl StagedReader {
         by_rdma: bool,
         range: Option<&Range<u64>>,
         partial: &Partial,
-        patience: &Patience,
+        deadline: &Deadline,
     ) -> (v1::ReadOptions, Duration) {
         let released = self.finished.lock().get_mut(&node).map(mem::take).unwrap_or_default();
         let range = range.map(|range| v1::PageRange { offset: range.start, bytes: range.end - range.start });
         let bytes = range.map_or(PAGE_PAYLOAD_BYTES, |range| range.bytes);
         let rail = if by_rdma { self.endpoints.rails.for_page(node, bytes) } else { 0 };
         // Several notices fit into the silence after which the read would move on to another node.
-        let period = self.session.options.attempt_timeout.min(patience.left() / 2) / 4;
+        let period = self.session.options.attempt_timeout.min(deadline.left() / 2) / 4;
         let notice_ms = u32::try_from(period.as_millis()).unwrap_or(u32::MAX);
         let received = partial.done as u64;
         // A value's timeout is hard, so it must not wait behind the pages of a checkpoint.
-        let reader = if patience.is_moving() { self.name } else { 0 };
+        let reader = if deadline.is_moving() { self.name } else { 0 };
         (
             v1::ReadOptions { by_rdma, range, released, rail, notice_ms, received, reader },
             self.session.options.clock.boot(),
@@ -206,9 +208,9 @@ impl StagedReader {
     }
 
     /// Records that a read has advanced, also for the reads that wait behind it.
-    pub(super) fn record_progress(&self, patience: &Patience) {
-        patience.record_progress();
-        self.traffic.record_progress(patience.elapsed());
+    pub(super) fn record_progress(&self, deadline: &Deadline) {
+        deadline.record_progress();
+        self.traffic.record_progress(deadline.elapsed());
     }
 
     /// Whether a silent node may be behind a full link, rather than dead.
@@ -226,11 +228,12 @@ impl StagedReader {
         if partial.whole != (read.len, read.crc) {
             *partial = Partial { whole: (read.len, read.crc), ..Partial::default() };
         }
-        self.record_progress(read.patience);
+        self.record_progress(read.deadline);
 
-        let ticket = Ticket { reader: self, node: read.node, number: read.staged.ticket };
+        let mut ticket = Ticket { reader: self, node: read.node, number: read.staged.ticket, is_urgent: false };
         // Boxed to keep the fabric's future out of those of all callers.
         let result = Box::pin(self.fetch(read, partial, into)).await;
+        ticket.is_urgent = read.staged.is_awaited && matches!(result, Ok(Some(_)));
         drop(ticket);
         let Some(result) = result.transpose() else { return Staged::Paused };
         if matches!(result, Ok(_) | Err(ReadFailure::Mismatch)) {
@@ -285,13 +288,13 @@ impl StagedReader {
             let part = flow.next_part(*done..read.len);
             let bytes = part.len();
             let local = Pieces::one(LocalBuffer::of_span(span, part)?);
-            let stall = read.stall_timeout.min(read.patience.left() / 2).saturating_add(transfer_time(bytes));
-            let wait = Wait::until(halfway_to(read.patience.end())).or_stalled_for(stall);
+            let stall = read.stall_timeout.min(read.deadline.left() / 2).saturating_add(transfer_time(bytes));
+            let wait = Wait::until(halfway_to(read.deadline.end())).or_stalled_for(stall);
             let operation = flow.begin(bytes);
             let outcome = self.endpoints.read(&source, 0, *done as u64, bytes as u64, local, wait).await;
             operation.end(outcome.as_ref().err());
             outcome.map_err(ReadFailure::Fabric)?;
-            self.record_progress(read.patience);
+            self.record_progress(read.deadline);
             if read.is_expired(&*self.session.options.clock) {
                 // This part came too late and does not count. The earlier ones stay valid.
                 return if *done > start { Ok(()) } else { Err(ReadFailure::Expired) };
@@ -301,17 +304,25 @@ impl StagedReader {
         Ok(())
     }
 
-    fn release(self: &Arc<Self>, node: NodeId, ticket: u64) {
+    fn release(self: &Arc<Self>, &Ticket { node, number, is_urgent, .. }: &Ticket<'_>) {
+        if is_urgent {
+            self.session.tasks.spawn(Arc::clone(self).send_release(node, vec![number]));
+            return;
+        }
         let mut finished = self.finished.lock();
         if !finished.contains_key(&node) {
             self.session.tasks.spawn(Arc::clone(self).release_soon(node));
         }
-        finished.entry(node).or_default().push(ticket);
+        finished.entry(node).or_default().push(number);
     }
 
     async fn release_soon(self: Arc<Self>, node: NodeId) {
         let _ = timeout(RELEASE_DELAY, self.session.closing()).await;
         let Some(tickets) = self.finished.lock().remove(&node).filter(|tickets| !tickets.is_empty()) else { return };
+        self.send_release(node, tickets).await;
+    }
+
+    async fn send_release(self: Arc<Self>, node: NodeId, tickets: Vec<u64>) {
         let request = v1::ReleaseTicketsRequest { tickets };
         let until = Instant::now() + RELEASE_TIMEOUT;
         if let Err(fault) = self.session.control.try_node(node, rpc::release_tickets(&request), until).await {
@@ -368,7 +379,7 @@ mod tests {
             sent,
             len: 4,
             crc,
-            patience: &Patience::fixed(Instant::now()),
+            deadline: &Deadline::fixed(Instant::now()),
             stall_timeout: TICKET_USE_MAX,
         };
         assert_eq!([read.check(b"page"), read.check(b"pagf")], [Ok(()), Err(ReadFailure::Mismatch)]);

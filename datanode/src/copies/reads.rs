@@ -22,6 +22,7 @@ use quarry_wire::{
     attestation::Attestation,
     ids::Incarnation,
     page::{Content, Page, PageName},
+    sharing::Host,
 };
 use std::sync::Arc;
 use tokio::{
@@ -80,6 +81,7 @@ impl PageReader {
         self: &Arc<Self>,
         request: v1::ReadPageRequest,
         requester: Requester,
+        host: Host,
         deadline: Instant,
     ) -> Result<PageStream, Refusal> {
         let name: PageName = required("name", request.name)?.try_into()?;
@@ -96,7 +98,7 @@ impl PageReader {
             return Ok(missing());
         };
         let key = PageKey::Journal { name: name.clone(), bytes: content.payload_bytes, crc: content.payload_crc };
-        let plan = self.staging.plan(key, &options, deadline).await?;
+        let plan = self.staging.plan((name.namespace, host), key, &options, deadline).await?;
 
         let queued = QueuedRead::new(Arc::clone(&self.journal.read_activity), &options, deadline);
         let read = Arc::clone(self).deliver(Page { name, content }, incarnation, plan, requester, queued.clone());
@@ -115,7 +117,7 @@ impl PageReader {
         // The turn comes first. A read that waits for it holds no memory, so small reads pass it.
         let turn = self.staging.take_turn(&plan, &[&queued.activity]).await;
         let mut page_lock = self.staging.lock_page(&plan, queued.end).await?;
-        let (delivery, permit) = match plan.answer_cached(&mut page_lock).await {
+        let (mut delivery, permit) = match plan.answer_cached(&mut page_lock).await {
             Some(delivery) => (delivery, None),
             None => match self.read(&name, requester, queued.end).await?.filter(|it| it.content == content) {
                 Some(payload) => (plan.answer(payload.bytes, content.payload_crc).await, Some(payload.permit)),

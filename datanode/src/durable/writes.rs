@@ -96,7 +96,7 @@ impl PageWriter {
 
     /// Appends the intact pages and waits for the sync. Returns their names.
     async fn append(&self, slab: &Arc<DurableSlab>, pages: Vec<Page>) -> Result<Vec<PageName>, ChunkError> {
-        // A closed claim has released its reservation, so its pages draw from the free space.
+        // A closed claim, or one whose writer was silent, has no reservation. Its pages draw from the free space.
         let reservation = slab.reservation.clone().map_or_else(|| self.journal.reserve(0, 0), Ok)?;
         let bytes = pages.iter().map(|page| page.content.payload_bytes).sum();
         let batch = timeout(BUFFER_TIMEOUT, self.journal.batch(bytes, pages.len() as u64)).await;

@@ -39,10 +39,13 @@ mod tests;
 
 pub use config::JournalConfig;
 pub use contents::{Contents, Health, Scrubbed, Status};
-pub(crate) use disk::folder::{Folder, space_of};
 #[cfg(any(test, feature = "sim"))]
 pub use disk::sim::SimDisk;
 pub use disk::{Disk, DiskSpace};
+pub(crate) use disk::{
+    folder::{Folder, space_of},
+    latency::Pace,
+};
 pub use error::JournalError;
 pub use format::batch::Batch;
 pub(crate) use format::record::checksum;
@@ -57,6 +60,8 @@ pub use log::Log;
 #[cfg(any(test, feature = "sim"))]
 pub use mutant::Mutant;
 pub use recover::Finding;
+#[cfg(test)]
+pub(crate) use reservation::Ledger;
 pub use reservation::Reservation;
 pub use room::check_room_for_encryption;
 

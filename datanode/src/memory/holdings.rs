@@ -15,6 +15,7 @@ use crate::{
         rails::Rails,
         readers::Reader,
         released::Released,
+        reservations::Reservations,
         slot_ledger::SlotLedger,
         zeroing::{Contents, Zeroing},
     },
@@ -43,7 +44,7 @@ pub(crate) struct Holdings {
     claims: Claims,
     lanes: Lanes,
     /// The journal space of the open durable claims.
-    reservations: BTreeMap<GrantId, Reservation>,
+    reservations: Reservations,
     /// The ledgers of the retained durable claims, each created by the first Confirm.
     ledgers: BTreeMap<GrantId, SlotLedger>,
     /// The retained claims of limited writers that have got no key. Their slabs may hold other namespaces' bytes.
@@ -147,7 +148,7 @@ impl Holdings {
             released,
             regions: BTreeMap::new(),
             claims,
-            reservations: BTreeMap::new(),
+            reservations: Reservations::default(),
             ledgers: BTreeMap::new(),
             zeroings: BTreeMap::new(),
         }
@@ -374,6 +375,7 @@ impl Holdings {
         journal: &Journal,
     ) -> Result<Opening, ArmError> {
         if !is_journaled(grant) || self.claims.is_known(grant.id) {
+            self.reservations.renew(at, grant.id);
             return self.arm(at, grant, writer, rail, contents);
         }
         let node = self.claims.node();
@@ -381,7 +383,7 @@ impl Holdings {
         let reservation = journal.reserve(needed_bytes, 0);
         let reservation = reservation.map_err(|source| ArmError::Journal { node, needed_bytes, source })?;
         let opening = self.arm(at, grant, writer, rail, contents)?;
-        self.reservations.insert(grant.id, reservation);
+        self.reservations.insert(at, grant.id, reservation);
         Ok(opening)
     }
 
@@ -465,6 +467,7 @@ impl Holdings {
     pub(crate) fn expire(&mut self, at: NodeTime) {
         let closing: Closing = self.claims.expire(at);
         self.apply(&closing);
+        self.reservations.release_silent(at);
         self.ledgers.retain(|grant, _| self.claims.is_known(*grant));
         self.zeroings.retain(|grant, _| self.claims.is_known(*grant));
     }
@@ -473,7 +476,7 @@ impl Holdings {
     fn apply(&mut self, closing: &Closing) {
         self.lanes.apply(closing);
         if !closing.is_empty() {
-            self.reservations.retain(|grant, _| self.claims.is_open(*grant));
+            self.reservations.retain(|grant| self.claims.is_open(grant));
             let closed = self.zeroings.iter().filter(|(grant, _)| !self.claims.is_open(**grant));
             closed.for_each(|(_, zeroing)| zeroing.stop());
         }
@@ -503,7 +506,7 @@ impl Holdings {
         }
         Some(DurableSlab {
             ledger: self.ledgers.entry(id).or_insert_with(|| SlotLedger::new(slots)).clone(),
-            reservation: self.reservations.get(&id).cloned(),
+            reservation: self.reservations.get(id),
             memory: Arc::clone(&self.regions[&claim.holder.region.index].memory),
             claim,
         })

@@ -4,6 +4,7 @@
 //! enforce it. `holdings` combines the three, and `store` shares them behind one lock. `ports` and `mappings` keep
 //! an old key from working again. Each of the `rails` has lanes, readers and ports of its own. `zeroing` hides a
 //! slab's earlier contents from a limited writer, and `confirmed` lists the bytes that a limited reader may get.
+//! `reservations` has the journal space of the armed grants.
 
 pub(crate) mod arm_refusals;
 pub mod claims;
@@ -22,6 +23,7 @@ pub(crate) mod rail_upkeep;
 pub(crate) mod rails;
 pub(crate) mod readers;
 pub(crate) mod released;
+mod reservations;
 pub(crate) mod rotations;
 pub(crate) mod slot_ledger;
 pub(crate) mod store;

@@ -10,6 +10,7 @@ use crate::{
     journal::Journal,
     membership::{peers::Peers, sync::ClusterSync},
     memory::store::Store,
+    staging::Staging,
     tier::DiskTier,
 };
 use quarry_cluster::DIRECTORY;
@@ -49,6 +50,7 @@ pub(crate) struct Heartbeats {
     journal: Journal,
     reporter: Arc<Reporter>,
     peers: Arc<Peers>,
+    staging: Arc<Staging>,
     pub(super) tier: Option<Arc<DiskTier>>,
 }
 
@@ -60,9 +62,9 @@ impl Heartbeats {
         cluster: Arc<ClusterSync>,
         journal: Journal,
         reporter: Arc<Reporter>,
-        peers: Arc<Peers>,
+        (peers, staging): (Arc<Peers>, Arc<Staging>),
     ) -> Self {
-        Self { node, period, store, cluster, journal, reporter, peers, tier: None }
+        Self { node, period, store, cluster, journal, reporter, peers, staging, tier: None }
     }
 
     /// Also reports the disk of `tier`.
@@ -150,6 +152,8 @@ impl Heartbeats {
             positions: self.reporter.positions.brief(),
             unreachable: self.peers.unreachable(),
             disk: self.tier.as_ref().map(|tier| tier.status()),
+            slow_hosts: self.staging.slow_hosts(),
+            is_yielding: self.staging.is_yielding(),
         };
         let deadline = Instant::now() + self.period.max(REPLY_TIMEOUT);
         let call = self.cluster.metas().call_at(address, rpc::heartbeat(&request), deadline);
@@ -177,6 +181,7 @@ impl Heartbeats {
         self.record_reply(address, Membership::Accepted);
         self.cluster.see_withholding(Generation(reply.generation), reply.withholds_keys);
         self.cluster.metas().learn_leaders(&reply.groups);
+        upkeep::record_reply(&self.journal, &reply);
         if let Some(tier) = &self.tier {
             tier.record_reply(&reply);
         }

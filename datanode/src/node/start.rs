@@ -155,7 +155,7 @@ impl DataNode {
             journal: journal.clone(),
             loader: Loader::new(Arc::clone(&page_reader), slabs.clone(), Arc::clone(&meters)),
             page_reader,
-            staging,
+            staging: Arc::clone(&staging),
             repairer: Arc::new(repairer),
             tier: TierCalls {
                 tier: tier.clone(),
@@ -183,7 +183,7 @@ impl DataNode {
                 Arc::clone(&cluster),
                 journal.clone(),
                 Arc::clone(&reporter),
-                Arc::clone(&peers),
+                (Arc::clone(&peers), Arc::clone(&staging)),
             )
             .with_tier(tier.clone()),
         );

@@ -88,9 +88,10 @@ impl Origins for OriginService {
     async fn read_origin(&self, request: Request<v1::ReadOriginRequest>) -> Reply<PageStream> {
         let deadline = call_deadline(request.metadata());
         let check = KeyCheck::new(&self.cluster, &request);
+        let host = quarry_trust::remote_host(&request);
         let mut request = request.into_inner();
         check.restrict(&mut request.options);
-        let result = self.read_through.read(&self.namespaces, request, deadline).await;
+        let result = self.read_through.read(&self.namespaces, request, host, deadline).await;
         let result = result.map(|parts| check.guard(parts, |part| part.staged.is_some()));
         respond(result, |failure| stream::iter([Ok(v1::OriginPagePart { failure, ..Default::default() })]).boxed())
     }

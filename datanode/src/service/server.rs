@@ -395,9 +395,10 @@ impl services::Journal for Service {
     async fn read_page(&self, request: Request<v1::ReadPageRequest>) -> Result<Response<PageStream>, Status> {
         let deadline = call_deadline(request.metadata());
         let check = KeyCheck::new(&self.cluster, &request);
+        let host = quarry_trust::remote_host(&request);
         let mut request = request.into_inner();
         check.restrict(&mut request.options);
-        let parts = self.page_reader.stream(request, Requester::Client, deadline).await?;
+        let parts = self.page_reader.stream(request, Requester::Client, host, deadline).await?;
         Ok(Response::new(check.guard(parts, |part| part.staged.is_some())))
     }
 
@@ -409,9 +410,17 @@ impl services::Journal for Service {
         Ok(Response::new(v1::ReleaseTicketsReply {}))
     }
 
+    async fn report_read(
+        &self,
+        request: Request<v1::ReportReadRequest>,
+    ) -> Result<Response<v1::ReportReadReply>, Status> {
+        self.staging.record_timed_read(request.get_ref());
+        Ok(Response::new(v1::ReportReadReply {}))
+    }
+
     async fn fetch_page(&self, request: Request<v1::ReadPageRequest>) -> Result<Response<PageStream>, Status> {
         let deadline = call_deadline(request.metadata());
-        Ok(Response::new(self.page_reader.stream(request.into_inner(), Requester::Cluster, deadline).await?))
+        Ok(Response::new(self.page_reader.stream(request.into_inner(), Requester::Cluster, None, deadline).await?))
     }
 
     async fn load_pages(

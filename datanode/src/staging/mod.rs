@@ -5,11 +5,14 @@
 //!
 //! `table` decides about buffers and tickets, and `area` moves the bytes.
 //!
-//! `reads` chooses how a read is answered, and `turns` when. `keyless` keeps limited clients to streams.
+//! `reads` chooses how a read is answered. `turns` makes it wait until `readers` and `headroom` admit it. `keyless`
+//! keeps limited clients to streams.
 
 mod area;
+mod headroom;
 mod keyless;
 pub(crate) mod metrics;
+mod readers;
 mod reads;
 mod table;
 mod turns;

@@ -4,9 +4,11 @@
 use super::{
     PageKey,
     area::{Area, Held},
+    headroom::TimedRead,
     metrics::{self, Lookup},
+    readers::Claim,
     table::{TICKET_DURATION, TICKETS_MAX, Ticket},
-    turns::{Claim, Progress, Turn, Turns},
+    turns::{Progress, Turn, Turns},
 };
 use crate::{
     calls::refusals,
@@ -17,9 +19,13 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use quarry_fabric::{Activity, Memory};
 use quarry_proto::{refusal::Refusal, v1};
-use quarry_wire::limits::STREAMED_BYTES_MAX;
+use quarry_wire::{
+    ids::NamespaceId,
+    limits::{SLOW_HOSTS_MAX, STREAMED_BYTES_MAX},
+    sharing::Host,
+};
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     num::NonZeroU64,
     ops::Range,
     sync::{Arc, Weak},
@@ -115,9 +121,35 @@ impl Staging {
         self.origin_turns.release(ticket, progress);
     }
 
-    /// Checks a request for the page `key`, and chooses how to answer it.
+    /// Makes the readers of pages leave room for reads like this one.
+    pub(crate) fn record_timed_read(
+        &self,
+        &v1::ReportReadRequest { bytes, took_ms, budget_ms }: &v1::ReportReadRequest,
+    ) {
+        let [took, budget] = [took_ms, budget_ms].map(|ms| Duration::from_millis(ms.into()));
+        for turns in [&self.journal_turns, &self.origin_turns] {
+            turns.readers.lock().record_timed_read(Instant::now(), TimedRead { bytes, took, budget });
+        }
+    }
+
+    /// Whether reads with a deadline leave room for only a few readers of pages.
+    pub(crate) fn is_yielding(&self) -> bool {
+        self.journal_turns.readers.lock().is_yielding(Instant::now())
+    }
+
+    /// The addresses of clients that read far more slowly than others.
+    pub(crate) fn slow_hosts(&self) -> Vec<String> {
+        let mut hosts = BTreeSet::new();
+        for turns in [&self.journal_turns, &self.origin_turns] {
+            hosts.extend(turns.readers.lock().slow_hosts(Instant::now()));
+        }
+        hosts.iter().take(SLOW_HOSTS_MAX).map(ToString::to_string).collect()
+    }
+
+    /// Checks a request from `host` for the page `key` of `namespace`, and chooses how to answer it.
     pub(crate) async fn plan(
         &self,
+        (namespace, host): (NamespaceId, Host),
         key: PageKey,
         options: &v1::ReadOptions,
         deadline: Instant,
@@ -154,7 +186,7 @@ impl Staging {
             received,
             area,
             access,
-            claim: reader.map(|reader| Claim { reader, wanted_bytes, known_bytes: options.received }),
+            claim: reader.map(|reader| Claim { namespace, host, reader, wanted_bytes, known_bytes: options.received }),
         })
     }
 
@@ -214,8 +246,12 @@ impl Staging {
 
 impl Delivery {
     /// Makes `turn` last until the bytes have left. If they are streamed, the stream must keep the result.
-    pub(crate) fn send_in(&self, turn: Option<Turn>) -> Option<Turn> {
-        turn?.start_sending(self.staged.as_ref().map(|staged| Ticket(staged.ticket)))
+    pub(crate) fn send_in(&mut self, turn: Option<Turn>) -> Option<Turn> {
+        let turn = turn?;
+        if let Some(staged) = &mut self.staged {
+            staged.is_awaited = turn.is_awaited();
+        }
+        turn.start_sending(self.staged.as_ref().map(|staged| Ticket(staged.ticket)))
     }
 }
 
@@ -298,6 +334,7 @@ impl ReadPlan {
             start: access.base + (held.placed.offset + self.wanted().start) as u64,
             read_key: access.key,
             rail: access.rail.0,
+            is_awaited: false,
         })
     }
 

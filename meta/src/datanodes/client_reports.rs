@@ -1,11 +1,19 @@
 //! What clients report together with their paths to data nodes: the meta nodes that they cannot reach, and that their
-//! credentials expire soon. Each meta node keeps this in bounded memory, and only for health and a metric.
+//! credentials expire soon. Data nodes add what they have seen of their readers. Each meta node keeps this in bounded
+//! memory.
 
 use super::paths::{CLIENTS_MAX, PathReports};
 use parking_lot::Mutex;
 use quarry_proto::v1;
-use quarry_wire::{ids::WriterId, limits::EXPIRY_REPORT_PERIOD};
-use std::{collections::BTreeMap, net::IpAddr, time::Duration};
+use quarry_wire::{
+    ids::{NodeId, WriterId},
+    limits::{EXPIRY_REPORT_PERIOD, SLOW_HOSTS_MAX},
+};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    time::Duration,
+};
 use tokio::time::Instant;
 
 /// How long a reported expiry counts. Two repetitions in a row may be lost.
@@ -14,12 +22,22 @@ const EXPIRY_TTL: Duration = EXPIRY_REPORT_PERIOD.saturating_mul(3);
 const NAMES_MAX: usize = 64;
 /// How long clients may take to notice that this node is back, and to withdraw their reports about it.
 const START_GRACE: Duration = Duration::from_secs(5);
+/// How long a heartbeat's news of readers counts.
+const READERS_TTL: Duration = Duration::from_secs(5);
 
 pub(crate) struct ClientReports {
     pub(crate) meta_paths: PathReports,
     /// Kept apart from the paths, so that a fleet with short-lived certificates does not crowd those out.
     expiries: Mutex<BTreeMap<WriterId, Expiry>>,
+    /// The data nodes that have news of their readers.
+    readers: Mutex<BTreeMap<NodeId, ReaderNews>>,
     started: Instant,
+}
+
+struct ReaderNews {
+    slow_hosts: Vec<IpAddr>,
+    is_yielding: bool,
+    at: Instant,
 }
 
 /// One client's report that its certificate expires soon.
@@ -33,7 +51,22 @@ pub(crate) struct Expiry {
 
 impl ClientReports {
     pub(crate) fn new(now: Instant) -> Self {
-        Self { meta_paths: PathReports::new(now), expiries: Mutex::default(), started: now }
+        Self { meta_paths: PathReports::new(now), expiries: Mutex::default(), readers: Mutex::default(), started: now }
+    }
+
+    /// Records what the heartbeat of a registered data node says of its readers.
+    pub(crate) fn record_readers(&self, node: NodeId, slow_hosts: &[String], is_yielding: bool, now: Instant) {
+        let slow_hosts: Vec<_> = slow_hosts.iter().take(SLOW_HOSTS_MAX).filter_map(|it| it.parse().ok()).collect();
+        let mut readers = self.readers.lock();
+        readers.retain(|other, news| *other != node && now - news.at < READERS_TTL);
+        if is_yielding || !slow_hosts.is_empty() {
+            readers.insert(node, ReaderNews { slow_hosts, is_yielding, at: now });
+        }
+    }
+
+    /// Whether reads with a deadline leave some data node room for only a few readers of pages.
+    pub(crate) fn is_any_node_yielding(&self, now: Instant) -> bool {
+        self.readers.lock().values().any(|news| news.is_yielding && now - news.at < READERS_TTL)
     }
 
     /// Replaces or withdraws the report of a client.
@@ -49,8 +82,14 @@ impl ClientReports {
         }
     }
 
-    pub(crate) fn status(&self, now: Instant) -> v1::ClientReports {
+    /// `slow_writers` are the hosts that the shards' queues have found.
+    pub(crate) fn status(&self, now: Instant, slow_writers: impl Iterator<Item = IpAddr>) -> v1::ClientReports {
+        let mut slow_hosts: BTreeSet<IpAddr> = slow_writers.collect();
+        for news in self.readers.lock().values().filter(|news| now - news.at < READERS_TTL) {
+            slow_hosts.extend(&news.slow_hosts);
+        }
         v1::ClientReports {
+            slow_hosts: slow_hosts.iter().take(SLOW_HOSTS_MAX).map(ToString::to_string).collect(),
             unreachable_metas: self.meta_paths.status(now),
             expiring: self.expiring(now),
             has_just_started: now - self.started < START_GRACE,

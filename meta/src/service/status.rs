@@ -88,6 +88,7 @@ impl StatusReporter {
         let timing = self.config.timing;
         let shards = self.groups.shards.iter().map(|shard| group_status(&shard.hosted, timing));
         let findings = self.liveness.findings();
+        let slow_writers = self.groups.shards.iter().flat_map(|shard| shard.page_queue.slow_hosts());
         v1::StatusReply {
             node: self.config.node.0,
             cluster: cluster.into(),
@@ -97,7 +98,7 @@ impl StatusReporter {
             data_nodes,
             refused_starts: self.liveness.refused_starts.status(now),
             failed_paths: self.failed_paths(),
-            client_reports: Some(self.liveness.client_reports.status(now)),
+            client_reports: Some(self.liveness.client_reports.status(now, slow_writers)),
             counters: self.counters.read(),
             space: (self.groups.directory.read(unlent).into_iter())
                 .chain(self.groups.shards.iter().flat_map(|shard| space(&shard.hosted.frozen())))

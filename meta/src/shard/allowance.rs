@@ -1,18 +1,17 @@
-//! Decides how many bytes of pages a shard lets its writers have in flight. No I/O; `page_queue` does the waiting.
+//! Decides how many bytes of pages the writers of one line may have in flight. No I/O; `page_queue` has the lines.
 //!
 //! A slot is *unsettled* from its grant until its commit or its slab's seal. A node's *allowance* is a small floor plus
-//! what the node stores in [`QUEUE_TIME`]. A granted page is then stored within a few seconds under any load, far
+//! what the node stores in [`QUEUE_MS`]. A granted page is then stored within a few seconds under any load, far
 //! below the timers that would discard it. Each shard measures only its own pages, so the shards' allowances add up
-//! without coordination.
+//! without coordination. The namespaces that write at the same time divide the floor.
 //!
 //! A dead writer's slots never settle. After a pause without progress, one page therefore passes as a *probe*. A slab
 //! that a much later one has overtaken stops counting.
 
-use super::eviction::Rate;
 use quarry_wire::{
-    ids::{GrantId, NodeId, SlotIndex},
+    ids::{GrantId, NodeId, SlotIndex, WriterId},
     limits::GRANT_TTL_MAX,
-    units::millis,
+    sharing::Rate,
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,7 +20,6 @@ use std::{
 use tokio::time::Instant;
 
 const QUEUE_MS: u64 = 1000;
-const QUEUE_TIME: Duration = Duration::from_millis(QUEUE_MS);
 /// The floor of a node, which the shards divide: four pages, because each also waits for its other holders.
 const FLOOR_BYTES: u64 = 16 << 20;
 const SHARD_FLOOR_BYTES_MIN: u64 = 2 << 20;
@@ -32,12 +30,15 @@ const SMALL_SLAB_BYTES: u64 = 512 << 10;
 /// Bounds of the pause before the first probe. The longest leaves a put with the default timeout the time to see it.
 const PROBE_PAUSE_MIN: Duration = Duration::from_secs(1);
 const PROBE_PAUSE_MAX: Duration = Duration::from_secs(6);
-/// A slab is overtaken once it has this age, and [`OVERTAKEN_FACTOR`] times that of a slab that has stored a page.
+/// A slab is overtaken once it has this age, and [`OVERTAKEN_FACTOR`] times the age at which another slab, scaled to its
+/// slot size, has stored a page.
 const OVERTAKEN_AGE_MIN: Duration = Duration::from_secs(3);
 const OVERTAKEN_FACTOR: u32 = 4;
+/// The rates have faded this long after the last page.
+const IDLE_AFTER: Duration = Duration::from_secs(10);
 
 /// A request for a slab of pages.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct PageRequest {
     pub(crate) slot_bytes: u64,
     pub(crate) copies: u64,
@@ -75,6 +76,19 @@ impl NodeBounds {
     }
 }
 
+/// Who else wants to write when a request is first in its line.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Company {
+    /// The requests that wait in the same line.
+    pub(crate) others: usize,
+    /// The namespaces that write in this shard.
+    pub(crate) namespaces: usize,
+    /// Whether the request's namespace has its share of the connections already.
+    pub(crate) is_held: bool,
+    /// Whether the request may take one slot even without room.
+    pub(crate) is_newcomer: bool,
+}
+
 /// What a request may take.
 #[derive(Debug)]
 pub(crate) struct Allotment {
@@ -85,13 +99,42 @@ pub(crate) struct Allotment {
     pub(crate) busy: BTreeSet<NodeId>,
 }
 
-/// The unsettled pages of one shard.
+/// A slab of pages.
+#[derive(Clone, Debug)]
+pub(crate) struct GrantedSlab {
+    pub(crate) writer: WriterId,
+    pub(crate) holders: Vec<NodeId>,
+    pub(crate) slot_bytes: u64,
+    pub(crate) slots: u32,
+    /// Whether a page was waiting for it. Any other slab may lie unused at first.
+    pub(crate) is_on_demand: bool,
+}
+
+/// The pages that one commit has stored.
+pub(crate) struct Stored {
+    /// Of one copy.
+    pub(crate) bytes: u64,
+    pub(crate) holders: Vec<NodeId>,
+    /// The time since their slab was granted.
+    pub(crate) age: Duration,
+    /// The slots that the line had in flight, if `age` is the time that the pages took.
+    pub(crate) concurrent: Option<usize>,
+}
+
+impl Stored {
+    pub(crate) const fn is_small(&self) -> bool {
+        self.bytes <= SMALL_SLAB_BYTES
+    }
+}
+
+/// The unsettled pages of one line.
 #[derive(Default)]
 pub(crate) struct Allowance {
     /// Grant numbers rise, so the oldest slab is the first.
     slabs: BTreeMap<GrantId, OpenSlab>,
     nodes: BTreeMap<NodeId, NodeLoad>,
-    /// The bytes of allotments whose holders are not known yet.
+    /// The allotments whose holders are not known yet, and their bytes.
+    allotments: usize,
     allotted_bytes: u64,
     /// The time from the grant of a recent slab to its first commit.
     latency: Duration,
@@ -102,16 +145,18 @@ pub(crate) struct Allowance {
 
 struct OpenSlab {
     granted_at: Instant,
-    holders: Vec<NodeId>,
-    slot_bytes: u64,
-    slots: u32,
+    granted: GrantedSlab,
     /// A commit may be published several times.
     settled: BTreeSet<SlotIndex>,
 }
 
 impl OpenSlab {
+    fn unsettled_slots(&self) -> usize {
+        self.granted.slots as usize - self.settled.len()
+    }
+
     fn unsettled_bytes(&self) -> u64 {
-        (u64::from(self.slots) - self.settled.len() as u64) * self.slot_bytes
+        self.unsettled_slots() as u64 * self.granted.slot_bytes
     }
 }
 
@@ -122,12 +167,18 @@ struct NodeLoad {
 }
 
 impl Allowance {
-    /// Allots slots to a request, while `others` wait. The caller must [release](Self::release) them.
+    /// Allots slots to a request. The caller must [release](Self::release) them.
     ///
     /// # Errors
     /// The time of the next probe, if the request must wait.
-    pub(crate) fn allot(&mut self, now: Instant, request: &PageRequest, others: usize) -> Result<Allotment, Instant> {
-        self.write_off(now, GRANT_TTL_MAX, u64::MAX);
+    pub(crate) fn allot(
+        &mut self,
+        now: Instant,
+        request: &PageRequest,
+        company: Company,
+    ) -> Result<Allotment, Instant> {
+        let Company { others, namespaces, is_held, is_newcomer } = company;
+        let parts = namespaces.max(1) as u64;
 
         // The nodes count together. Waiting for a certain node would be wrong, because zones decide the holders too.
         let mut allowed = 0;
@@ -135,14 +186,15 @@ impl Allowance {
         let mut busy = BTreeSet::new();
         for (node, bounds) in &request.nodes {
             let load = self.nodes.entry(*node).or_default();
-            let allowance = (bounds.floor + load.stored.per_second(now) * QUEUE_MS / 1000).min(bounds.ceiling);
+            let earned = load.stored.per_second(now) * QUEUE_MS / 1000;
+            let allowance = (bounds.floor / parts + earned).min(bounds.ceiling / parts);
             allowed += allowance;
             used += load.unsettled_bytes;
             if load.unsettled_bytes >= allowance {
                 busy.insert(*node);
             }
         }
-        let room = allowed.saturating_sub(used);
+        let room = if is_held { 0 } else { allowed.saturating_sub(used).max(is_newcomer.into()) };
 
         // Without nodes the request passes, so that the planner names the cause.
         if !request.is_small() && !request.nodes.is_empty() {
@@ -159,91 +211,118 @@ impl Allowance {
         let needed = request.needed.min(fitting(room.min(allowed / (others as u64 + 1))));
         let ahead = if others == 0 { fitting(room / 2) } else { 0 };
         let slots = needed.max(ahead).max(fitting(SMALL_SLAB_BYTES * request.copies)).max(1).min(request.slots);
+        self.allotments += 1;
         self.allotted_bytes += request.bytes(slots);
         Ok(Allotment { slots, is_scarce: others > 0 || request.bytes(slots) > room / 2, busy })
     }
 
     /// Ends an allotment of `bytes`, whether it has led to a grant or not.
     pub(crate) fn release(&mut self, bytes: u64) {
+        self.allotments -= 1;
         self.allotted_bytes -= bytes;
     }
 
-    pub(crate) fn record_grant(
-        &mut self,
-        now: Instant,
-        id: GrantId,
-        holders: Vec<NodeId>,
-        slot_bytes: u64,
-        slots: u32,
-    ) {
+    pub(crate) fn record_grant(&mut self, now: Instant, id: GrantId, granted: GrantedSlab) {
         // A repeated request returns the same grant.
         self.remove(id);
-        let slab = OpenSlab { granted_at: now, holders, slot_bytes, slots, settled: BTreeSet::new() };
-        for node in &slab.holders {
+        let slab = OpenSlab { granted_at: now, granted, settled: BTreeSet::new() };
+        for node in &slab.granted.holders {
             self.nodes.entry(*node).or_default().unsettled_bytes += slab.unsettled_bytes();
         }
         self.slabs.insert(id, slab);
     }
 
-    /// Settles slots that have an outcome, each with whether its page was stored. Returns whether the slab counts.
-    pub(crate) fn settle(&mut self, now: Instant, id: GrantId, slots: impl Iterator<Item = (SlotIndex, bool)>) -> bool {
-        let Some(slab) = self.slabs.get_mut(&id) else { return false };
+    /// Settles slots that have an outcome, each with whether its page was stored. Returns what was stored, if anything.
+    pub(crate) fn settle(&mut self, now: Instant, id: GrantId, slots: &[(SlotIndex, bool)]) -> Option<Stored> {
+        let slab = self.slabs.get_mut(&id)?;
         let is_first = slab.settled.is_empty();
-        let slot_bytes = slab.slot_bytes;
+        let GrantedSlab { holders, slot_bytes, is_on_demand, .. } = slab.granted.clone();
         let mut settled_bytes = 0;
         let mut stored_bytes = 0;
-        for (slot, is_stored) in slots {
-            if slot.0 < slab.slots && slab.settled.insert(slot) {
+        for &(slot, is_stored) in slots {
+            if slot.0 < slab.granted.slots && slab.settled.insert(slot) {
                 settled_bytes += slot_bytes;
                 stored_bytes += if is_stored { slot_bytes } else { 0 };
             }
         }
 
-        // Pages that share a link or a sync end together. Counted in full, each such wave would admit a larger one.
         let age = now - slab.granted_at;
-        let credit = stored_bytes * QUEUE_MS / millis(age.max(QUEUE_TIME));
-        for node in &slab.holders {
+        for node in &holders {
             let load = self.nodes.entry(*node).or_default();
             load.unsettled_bytes -= settled_bytes;
-            load.stored.add(credit, now);
+            load.stored.add_transfer(stored_bytes, age, now);
         }
         if slab.unsettled_bytes() == 0 {
             self.slabs.remove(&id);
         }
-
-        if stored_bytes > 0 {
-            self.stored_at = Some(now);
-            self.write_off(now, OVERTAKEN_AGE_MIN.max(age * OVERTAKEN_FACTOR), slot_bytes);
-            if is_first && stored_bytes > SMALL_SLAB_BYTES {
-                self.latency = age;
-                self.schedule_probe(now, self.first_probe_pause());
-            }
+        if stored_bytes == 0 {
+            return None;
         }
-        true
+
+        let others: usize = self.slabs.values().map(OpenSlab::unsettled_slots).sum();
+        let concurrent = if is_first && is_on_demand { Some(others + 1) } else { None };
+        let stored = Stored { bytes: stored_bytes, holders, age, concurrent };
+        self.stored_at = Some(now);
+        self.write_off_overtaken(now, age, slot_bytes);
+        if is_first && !stored.is_small() {
+            self.latency = age;
+            self.schedule_probe(now, self.first_probe_pause());
+        }
+        Some(stored)
     }
 
     /// Stops counting a slab.
     pub(crate) fn remove(&mut self, id: GrantId) {
         let Some(slab) = self.slabs.remove(&id) else { return };
-        for node in &slab.holders {
+        for node in &slab.granted.holders {
             self.nodes.entry(*node).or_default().unsettled_bytes -= slab.unsettled_bytes();
         }
     }
 
-    /// When a page was last stored.
-    pub(crate) const fn stored_at(&self) -> Option<Instant> {
-        self.stored_at
+    /// Removes the slabs whose grants have expired. Returns whether a new allowance would now behave the same.
+    pub(crate) fn expire(&mut self, now: Instant) -> bool {
+        self.write_off(now, GRANT_TTL_MAX, |_| true);
+        self.slabs.is_empty() && self.allotments == 0 && self.stored_at.is_none_or(|at| now - at >= IDLE_AFTER)
+    }
+
+    pub(crate) fn counts(&self, id: GrantId) -> bool {
+        self.slabs.contains_key(&id)
+    }
+
+    pub(crate) fn slabs(&self) -> impl Iterator<Item = GrantId> {
+        self.slabs.keys().copied()
+    }
+
+    pub(crate) const fn allotments(&self) -> usize {
+        self.allotments
+    }
+
+    /// The pairs of a writer and a node that have pages in flight. An allotment counts with its `copies`.
+    pub(crate) fn connections(&self, copies: u64) -> usize {
+        let slabs = self.slabs.values().map(|slab| &slab.granted);
+        let pairs: BTreeSet<_> = slabs.flat_map(|it| it.holders.iter().map(|node| (it.writer, *node))).collect();
+        pairs.len() + self.allotments * usize::try_from(copies).expect("a page has few copies")
     }
 
     /// The holders of the oldest unsettled slab.
     pub(crate) fn awaited_nodes(&self) -> &[NodeId] {
-        self.slabs.values().next().map_or(&[], |slab| &slab.holders)
+        self.slabs.values().next().map_or(&[], |slab| &slab.granted.holders)
     }
 
-    /// Removes the slabs of at least this age. Those with larger slots stay, because a small page is always faster.
-    fn write_off(&mut self, now: Instant, age: Duration, slot_bytes_max: u64) {
+    /// Removes the slabs that a page of `slot_bytes`, stored at `age`, has overtaken. The time of a small page is mostly
+    /// latency, and says nothing about larger ones.
+    fn write_off_overtaken(&mut self, now: Instant, age: Duration, slot_bytes: u64) {
+        let age = age * OVERTAKEN_FACTOR;
+        self.write_off(now, OVERTAKEN_AGE_MIN.max(age), |slab| {
+            let scale = slab.granted.slot_bytes as f64 / slot_bytes as f64;
+            scale <= 1.0 || slot_bytes > SMALL_SLAB_BYTES && now - slab.granted_at >= age.mul_f64(scale)
+        });
+    }
+
+    /// Removes the slabs of at least this age for which `is_lost` holds.
+    fn write_off(&mut self, now: Instant, age: Duration, is_lost: impl Fn(&OpenSlab) -> bool) {
         let old = self.slabs.iter().take_while(|(_, slab)| now - slab.granted_at >= age);
-        let ids: Vec<GrantId> = old.filter(|(_, slab)| slab.slot_bytes <= slot_bytes_max).map(|(id, _)| *id).collect();
+        let ids: Vec<GrantId> = old.filter(|(_, slab)| is_lost(slab)).map(|(id, _)| *id).collect();
         for id in ids {
             self.remove(id);
         }

@@ -6,12 +6,11 @@
 use crate::shard::{pin_limit::PinLimit, recent::RecentLeases};
 use parking_lot::Mutex;
 use quarry_meta_state::shard::{Pace, Shortage};
-use quarry_wire::{grant::Grant, limits::LEASE_MAX, units::LogTime};
+use quarry_wire::{grant::Grant, limits::LEASE_MAX, sharing, units::LogTime};
 use std::{
     collections::BTreeSet,
     mem,
     sync::atomic::{AtomicU64, Ordering},
-    time::Duration,
 };
 use tokio::{sync::Notify, time::Instant};
 
@@ -103,41 +102,12 @@ pub(crate) struct Shortages {
     pub(crate) quota: BTreeSet<Shortage>,
 }
 
-/// An exponential moving average of bytes per second.
-#[derive(Default)]
-pub(super) struct Rate<const WINDOW_MS: u64 = RATE_WINDOW_MS>(Option<(f64, Instant)>);
-
-impl<const WINDOW_MS: u64> Rate<WINDOW_MS> {
-    const WINDOW: Duration = Duration::from_millis(WINDOW_MS);
-
-    fn at(&self, now: Instant) -> f64 {
-        self.0.map_or(0.0, |(rate, at)| rate * (-(now - at).div_duration_f64(Self::WINDOW)).exp())
-    }
-
-    pub(super) fn add(&mut self, bytes: u64, now: Instant) {
-        self.0 = Some((self.at(now) + bytes as f64 / Self::WINDOW.as_secs_f64(), now));
-    }
-
-    #[expect(clippy::cast_possible_truncation, reason = "an estimate")]
-    pub(super) fn per_second(&self, now: Instant) -> u64 {
-        self.at(now) as u64
-    }
-}
+/// Granted bytes per second.
+pub(super) type Rate = sharing::Rate<RATE_WINDOW_MS>;
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_rate_follows_steady_grants_and_fades_without_them() {
-        let (mut rate, start) = (<Rate>::default(), Instant::now());
-        for step in 0..=300 {
-            rate.add(1_000, start + Duration::from_millis(10 * step));
-        }
-        let after = |seconds| rate.per_second(start + Duration::from_secs(seconds));
-        assert!((98_000..103_000).contains(&after(3)), "{}", after(3));
-        assert!(after(6) < 1_000);
-    }
 
     #[tokio::test(start_paused = true)]
     async fn writers_count_as_waiting_for_one_lease() {

@@ -1,23 +1,53 @@
-//! Makes the writers of pages wait for their turn at the shard's leader (decision 0086). `allowance` decides when.
+//! Makes the writers of pages wait for their turn at the shard's leader (decisions 0086 and 0105).
 //!
-//! A call waits only briefly, and its writer then repeats it. The queue is ordered by the time that each writer says it
+//! A request passes two *lines*, each with an [`Allowance`] of its own: that of its host in its namespace, and then that
+//! of the namespace. A host on a slow link thus takes only what it stores, and no namespace waits behind another.
+//!
+//! A call waits only briefly, and its writer then repeats it. A line is ordered by the time that each writer says it
 //! has waited. A writer thus keeps its place across calls and leaders, and one that leaves takes nothing with it.
 
-use super::allowance::{Allotment, Allowance, PageRequest};
+use super::allowance::{Allotment, Allowance, Company, GrantedSlab, PageRequest};
 use parking_lot::Mutex;
 use quarry_proto::v1;
 use quarry_wire::{
-    ids::{GrantId, NodeId, SlotIndex},
+    ids::{GrantId, NamespaceId, NodeId, SlotIndex, WriterId},
+    sharing::{Host, Shares, SlowHosts, Transfer},
     units::millis,
 };
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 use tokio::{
     sync::Notify,
     time::{Instant, timeout_at},
 };
 
+/// How often the first writer of a line checks the limits, which change with time and with other lines.
+const CHECK_PERIOD: Duration = Duration::from_millis(250);
+/// How often the lines that are no longer in use are removed.
+const SWEEP_PERIOD: Duration = Duration::from_secs(1);
+
 /// When a writer began to wait, and a number that breaks ties.
 type Position = (Instant, u64);
+
+/// Who asks for a slab.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Writer {
+    pub(crate) id: WriterId,
+    pub(crate) namespace: NamespaceId,
+    pub(crate) host: Host,
+}
+
+impl Writer {
+    /// In the order in which its requests pass them.
+    const fn lines(self) -> [LineId; 2] {
+        [LineId::Host(self.namespace, self.host), LineId::Namespace(self.namespace)]
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum LineId {
+    Host(NamespaceId, Host),
+    Namespace(NamespaceId),
+}
 
 /// The writers that wait for a slab of pages in one shard.
 #[derive(Default)]
@@ -25,12 +55,23 @@ pub(crate) struct PageQueue(Mutex<State>);
 
 #[derive(Default)]
 struct State {
-    allowance: Allowance,
-    waiting: BTreeMap<Position, Arc<Notify>>,
+    lines: BTreeMap<LineId, Line>,
+    /// The writer of each slab that a line counts.
+    writers: BTreeMap<GrantId, Writer>,
+    shares: Shares,
+    slow_hosts: SlowHosts,
     arrivals: u64,
+    stored_at: Option<Instant>,
+    swept_at: Option<Instant>,
 }
 
-impl State {
+#[derive(Default)]
+struct Line {
+    allowance: Allowance,
+    waiting: BTreeMap<Position, Arc<Notify>>,
+}
+
+impl Line {
     fn wake_first(&self) {
         if let Some(first) = self.waiting.values().next() {
             first.notify_one();
@@ -38,13 +79,17 @@ impl State {
     }
 }
 
-/// A call's place in the queue, until it is dropped.
-struct Place<'a>(&'a PageQueue, Position);
+/// A call's place in a line, until it is dropped.
+struct Place<'a>(&'a PageQueue, LineId, Position);
 
-/// The right to plan one slab. Its bytes count until it is dropped.
+/// Bytes that count in a line until this is dropped.
+struct Allotted<'a>(&'a PageQueue, LineId, u64);
+
+/// The right to plan one slab.
 pub(crate) struct Turn<'a> {
     queue: &'a PageQueue,
-    bytes: u64,
+    writer: Writer,
+    _allotted: [Allotted<'a>; 2],
     pub(crate) allotment: Allotment,
 }
 
@@ -55,87 +100,189 @@ impl PageQueue {
     /// The state of the queue, if the turn has not come by `until`.
     pub(crate) async fn wait(
         &self,
-        request: &PageRequest,
+        writer: Writer,
+        mut request: PageRequest,
         waited: Duration,
         until: Instant,
     ) -> Result<Turn<'_>, v1::Queued> {
-        let woken = Arc::new(Notify::new());
-        let place = self.join(waited, &woken);
-        loop {
-            let recheck_at = match self.try_turn(place.1, request, until) {
-                Ok(turn) => return Ok(turn),
-                Err(at) => at.min(until),
-            };
-            if Instant::now() >= until {
-                return Err(self.describe());
-            }
-            let _ = timeout_at(recheck_at, woken.notified()).await;
-        }
+        let position = self.0.lock().arrive(Instant::now(), waited);
+        let [host, namespace] = writer.lines();
+        let (first, of_host) = self.pass(host, position, writer, &request, until).await?;
+        request.slots = first.slots;
+        let (second, of_namespace) = self.pass(namespace, position, writer, &request, until).await?;
+        let allotment = Allotment { is_scarce: first.is_scarce || second.is_scarce, ..second };
+        Ok(Turn { queue: self, writer, _allotted: [of_host, of_namespace], allotment })
     }
 
     /// Records the slots of a commit, each with whether its page was stored.
     pub(crate) fn settle(&self, slab: GrantId, slots: impl Iterator<Item = (SlotIndex, bool)>) {
-        let mut state = self.0.lock();
-        if state.allowance.settle(Instant::now(), slab, slots) {
-            state.wake_first();
-        }
+        self.0.lock().settle(Instant::now(), slab, slots);
     }
 
     /// Records that a writer has finished with a slab.
     pub(crate) fn seal(&self, slab: GrantId) {
         let mut state = self.0.lock();
-        state.allowance.remove(slab);
-        state.wake_first();
-    }
-
-    fn join(&self, waited: Duration, woken: &Arc<Notify>) -> Place<'_> {
-        let now = Instant::now();
-        let mut state = self.0.lock();
-        state.arrivals += 1;
-        let position = (now.checked_sub(waited).unwrap_or(now), state.arrivals);
-        state.waiting.insert(position, Arc::clone(woken));
-        Place(self, position)
-    }
-
-    /// Takes the turn, or returns when to try again.
-    fn try_turn(&self, position: Position, request: &PageRequest, until: Instant) -> Result<Turn<'_>, Instant> {
-        let mut state = self.0.lock();
-        if state.waiting.keys().next() != Some(&position) && !request.is_small() {
-            return Err(until);
+        for id in state.writers.remove(&slab).into_iter().flat_map(Writer::lines) {
+            let line = state.line(id);
+            line.allowance.remove(slab);
+            line.wake_first();
         }
-        let others = state.waiting.len() - 1;
-        let allotment = state.allowance.allot(Instant::now(), request, others)?;
-        Ok(Turn { queue: self, bytes: request.bytes(allotment.slots), allotment })
     }
 
-    fn describe(&self) -> v1::Queued {
-        let state = self.0.lock();
+    /// The hosts whose pages take far longer than those of others.
+    pub(crate) fn slow_hosts(&self) -> Vec<IpAddr> {
+        self.0.lock().slow_hosts.list(Instant::now().into()).collect()
+    }
+
+    /// Waits in one line.
+    async fn pass(
+        &self,
+        line: LineId,
+        position: Position,
+        writer: Writer,
+        request: &PageRequest,
+        until: Instant,
+    ) -> Result<(Allotment, Allotted<'_>), v1::Queued> {
+        let woken = Arc::new(Notify::new());
+        self.0.lock().line(line).waiting.insert(position, Arc::clone(&woken));
+        let _place = Place(self, line, position);
+        loop {
+            let allotted = self.0.lock().allot(Instant::now(), line, position, writer, request);
+            let recheck_at = match allotted {
+                Ok(allotment) => {
+                    let bytes = request.bytes(allotment.slots);
+                    return Ok((allotment, Allotted(self, line, bytes)));
+                }
+                Err(at) => at.map_or(until, |at| at.min(until)),
+            };
+            if Instant::now() >= until {
+                return Err(self.0.lock().describe(line));
+            }
+            let _ = timeout_at(recheck_at, woken.notified()).await;
+        }
+    }
+}
+
+impl State {
+    fn line(&mut self, id: LineId) -> &mut Line {
+        self.lines.entry(id).or_default()
+    }
+
+    fn arrive(&mut self, now: Instant, waited: Duration) -> Position {
+        if self.swept_at.is_none_or(|at| now >= at + SWEEP_PERIOD) {
+            self.swept_at = Some(now);
+            self.lines.retain(|_, line| !line.allowance.expire(now) || !line.waiting.is_empty());
+            let counts = |id: &LineId, slab| self.lines.get(id).is_some_and(|line| line.allowance.counts(slab));
+            self.writers.retain(|slab, writer| writer.lines().iter().any(|id| counts(id, *slab)));
+        }
+        self.arrivals += 1;
+        (now.checked_sub(waited).unwrap_or(now), self.arrivals)
+    }
+
+    /// Allots slots in one line. The error is when to try again, unless the request must wait to be woken.
+    fn allot(
+        &mut self,
+        now: Instant,
+        id: LineId,
+        position: Position,
+        writer: Writer,
+        request: &PageRequest,
+    ) -> Result<Allotment, Option<Instant>> {
+        let is_shared = matches!(id, LineId::Namespace(_)) && !request.is_small();
+        let is_newcomer = is_shared && self.is_newcomer(writer);
+        let waiting = &self.line(id).waiting;
+        if waiting.keys().next() != Some(&position) && !request.is_small() && !is_newcomer {
+            return Err(None);
+        }
+        let others = waiting.len() - 1;
+        let is_held = is_shared && self.is_held(now, writer.namespace, request.copies);
+        let company = Company { others, namespaces: self.shares.namespaces(now.into()), is_held, is_newcomer };
+        self.line(id).allowance.allot(now, request, company).map_err(|at| Some(at.min(now + CHECK_PERIOD)))
+    }
+
+    /// Whether all pages that the namespace has in flight are from one other host, whose link may be slow.
+    fn is_newcomer(&self, Writer { namespace, host, .. }: Writer) -> bool {
+        let allowance = |id| self.lines.get(&id).map(|line| &line.allowance);
+        let slabs = allowance(LineId::Namespace(namespace)).into_iter().flat_map(Allowance::slabs);
+        let mut hosts = slabs.filter_map(|slab| Some(self.writers.get(&slab)?.host));
+        allowance(LineId::Namespace(namespace)).is_some_and(|it| it.allotments() == 0)
+            && hosts.next().is_some_and(|first| first != host && hosts.all(|it| it == first))
+    }
+
+    /// Whether the namespace has as many connections as its rivals leave it.
+    fn is_held(&mut self, now: Instant, namespace: NamespaceId, copies: u64) -> bool {
+        let connections = |namespace| {
+            self.lines.get(&LineId::Namespace(namespace)).map_or(0, |line| line.allowance.connections(copies))
+        };
+        let most = self.shares.connections_max(now.into(), namespace, connections);
+        most < usize::MAX && connections(namespace) >= most
+    }
+
+    fn settle(&mut self, now: Instant, slab: GrantId, slots: impl Iterator<Item = (SlotIndex, bool)>) {
+        let Some(writer) = self.writers.get(&slab).copied() else { return };
+        let slots: Vec<_> = slots.collect();
+        let [of_host, _] = writer.lines().map(|id| {
+            let line = self.line(id);
+            line.wake_first();
+            line.allowance.settle(now, slab, &slots)
+        });
+        let Some(stored) = of_host else { return };
+        self.stored_at = Some(now);
+        if stored.is_small() {
+            return;
+        }
+
+        let bytes = stored.bytes * stored.holders.len() as u64;
+        self.shares.record(now.into(), writer.namespace, bytes, stored.age);
+        if let Some(concurrent) = stored.concurrent {
+            let transfer = Transfer {
+                host: writer.host,
+                nodes: &stored.holders,
+                took: stored.age,
+                bytes: stored.bytes,
+                concurrent,
+            };
+            self.slow_hosts.record(now.into(), transfer);
+        }
+    }
+
+    fn describe(&mut self, line: LineId) -> v1::Queued {
         v1::Queued {
-            stored_ms_ago: state.allowance.stored_at().map(|at| millis(at.elapsed())),
-            awaited: state.allowance.awaited_nodes().iter().map(|node| node.0).collect(),
+            stored_ms_ago: self.stored_at.map(|at| millis(at.elapsed())),
+            awaited: self.line(line).allowance.awaited_nodes().iter().map(|node| node.0).collect(),
         }
     }
 }
 
 impl Turn<'_> {
     /// Ends the turn with a slab.
-    pub(crate) fn record_grant(self, slab: GrantId, holders: Vec<NodeId>, slot_bytes: u64, slots: u32) {
-        self.queue.0.lock().allowance.record_grant(Instant::now(), slab, holders, slot_bytes, slots);
+    pub(crate) fn record_grant(self, id: GrantId, holders: Vec<NodeId>, slot_bytes: u64, slots: u32) {
+        let is_on_demand = self.allotment.is_scarce;
+        let slab = GrantedSlab { writer: self.writer.id, holders, slot_bytes, slots, is_on_demand };
+        let mut state = self.queue.0.lock();
+        state.writers.insert(id, self.writer);
+        for line in self.writer.lines() {
+            state.line(line).allowance.record_grant(Instant::now(), id, slab.clone());
+        }
+        // The allotments take the lock when they are dropped.
+        drop(state);
     }
 }
 
-impl Drop for Turn<'_> {
+impl Drop for Allotted<'_> {
     fn drop(&mut self) {
-        let mut state = self.queue.0.lock();
-        state.allowance.release(self.bytes);
-        state.wake_first();
+        let mut state = self.0.0.lock();
+        let line = state.line(self.1);
+        line.allowance.release(self.2);
+        line.wake_first();
     }
 }
 
 impl Drop for Place<'_> {
     fn drop(&mut self) {
         let mut state = self.0.0.lock();
-        state.waiting.remove(&self.1);
-        state.wake_first();
+        let line = state.line(self.1);
+        line.waiting.remove(&self.2);
+        line.wake_first();
     }
 }

@@ -1,11 +1,15 @@
 //! Saves that offer far more than the data nodes can store (*Overload only delays*).
 //!
 //! The queues of the shard leaders are the production code. Each node is a disk that syncs all its waiting pages
-//! together, and each rank keeps one page in flight. Ranks die with their pages, and leaders lose their queues.
+//! together, and each rank keeps one page in flight. Ranks die with their pages, leaders lose their queues, and a
+//! neighbour saves through a slow link or with far more ranks.
 
 use quarry_meta::sim::SimPageQueue;
 use quarry_raft::sim;
-use quarry_wire::ids::{GrantId, NodeId, Ordinal};
+use quarry_wire::{
+    ids::{GrantId, NamespaceId, NodeId, Ordinal, WriterId},
+    sharing::Host,
+};
 use std::{
     cell::{Cell, RefCell},
     collections::BTreeSet,
@@ -13,7 +17,7 @@ use std::{
     time::Duration,
 };
 use tokio::{
-    sync::{mpsc, oneshot},
+    sync::{Mutex, mpsc, oneshot},
     task::{JoinSet, LocalSet, spawn_local},
     time::{Instant, sleep},
 };
@@ -23,6 +27,42 @@ const MEMORY_MIB: u64 = 1024;
 /// A client's default timeout.
 const TIMEOUT: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_secs(1);
+
+/// Ranks that save together.
+#[derive(Clone)]
+struct Job {
+    namespace: NamespaceId,
+    /// The hosts of each job have addresses of their own.
+    subnet: u8,
+    /// If set, all ranks are on one host behind this link. Otherwise, each host has eight ranks and no limit.
+    link: Option<Rc<Link>>,
+}
+
+const JOB: Job = Job { namespace: NamespaceId(1), subnet: 1, link: None };
+const NEIGHBOUR: Job = Job { namespace: NamespaceId(2), subnet: 2, link: None };
+
+impl Job {
+    fn writer(&self, rank: usize) -> (WriterId, NamespaceId, Host) {
+        let host = if self.link.is_some() { 0 } else { u8::try_from(rank / 8).unwrap() };
+        let id = u128::from(self.subnet) << 64 | rank as u128;
+        (WriterId(id.to_le_bytes()), self.namespace, Some([10, 0, self.subnet, host].into()))
+    }
+}
+
+/// The pages on a link divide its rate, as TCP connections do.
+struct Link {
+    mib_per_second: u32,
+    turn: Mutex<()>,
+}
+
+impl Link {
+    async fn send(&self, mib: u64) {
+        for _ in 0..mib {
+            let _turn = self.turn.lock().await;
+            sleep(Duration::from_secs(1) / self.mib_per_second).await;
+        }
+    }
+}
 
 struct Cluster {
     queues: RefCell<Vec<Rc<SimPageQueue>>>,
@@ -77,12 +117,13 @@ impl Cluster {
     }
 
     /// Waits for a grant as a client does. Returns `None` after a timeout without progress.
-    async fn grant(&self, rank: usize) -> Option<(GrantId, Vec<NodeId>)> {
+    async fn grant(&self, job: &Job, rank: usize) -> Option<(GrantId, Vec<NodeId>)> {
         let began = Instant::now();
         let mut deadline = began + TIMEOUT;
         while Instant::now() < deadline {
             sleep(sim::between(Duration::from_millis(1), Duration::from_millis(5))).await;
-            match self.queue(rank).grant(began.elapsed(), Instant::now() + POLL, |busy| self.place(busy)).await {
+            let (queue, until) = (self.queue(rank), Instant::now() + POLL);
+            match queue.grant(job.writer(rank), began.elapsed(), until, |busy| self.place(busy)).await {
                 Ok(granted) => return Some(granted),
                 Err(queued) => {
                     let idle = queued.stored_ms_ago.map_or(TIMEOUT, Duration::from_millis);
@@ -93,10 +134,13 @@ impl Cluster {
         None
     }
 
-    async fn save(self: Rc<Self>, rank: usize, pages: u64) {
+    async fn save(self: Rc<Self>, job: Job, rank: usize, pages: u64) {
         for _ in 0..pages {
-            let (grant, holders) = self.grant(rank).await.expect("the queue advances");
-            let granted_at = Instant::now();
+            let (grant, holders) = self.grant(&job, rank).await.expect("the queue advances");
+            if let Some(link) = &job.link {
+                link.send(2 * PAGE_MIB).await;
+            }
+            let sent_at = Instant::now();
             self.in_flight.set(self.in_flight.get() + 1);
             self.most_in_flight.set(self.most_in_flight.get().max(self.in_flight.get()));
 
@@ -110,21 +154,36 @@ impl Cluster {
                 synced.await.unwrap();
             }
 
-            assert!(granted_at.elapsed() < TIMEOUT, "a page took {:?} after its grant", granted_at.elapsed());
+            assert!(sent_at.elapsed() < TIMEOUT, "a page waited {:?} for its disks", sent_at.elapsed());
             self.in_flight.set(self.in_flight.get() - 1);
             self.queue(rank).settle(grant);
         }
     }
 
-    /// Returns the MiB/s that the disks have stored together.
-    async fn save_together(self: &Rc<Self>, ranks: usize, pages: u64) -> f64 {
+    /// Returns the MiB/s that the disks have stored together for this job.
+    async fn save_together(self: &Rc<Self>, job: &Job, ranks: usize, pages: u64) -> f64 {
         let began = Instant::now();
         let mut saves = JoinSet::new();
         for rank in 0..ranks {
-            saves.spawn_local(Rc::clone(self).save(rank, pages));
+            saves.spawn_local(Rc::clone(self).save(job.clone(), rank, pages));
         }
         saves.join_all().await;
         (2 * PAGE_MIB * pages * ranks as u64) as f64 / began.elapsed().as_secs_f64()
+    }
+
+    /// Returns the MiB/s of [`JOB`] alone, of the same save beside that of `neighbour`, and of the latter.
+    async fn save_beside(self: &Rc<Self>, ranks: usize, pages: u64, neighbour: (&Job, usize, u64)) -> [f64; 3] {
+        let alone = self.save_together(&JOB, ranks, pages).await;
+        // The leaders forget the first save.
+        sleep(2 * TIMEOUT).await;
+
+        let (job, its_ranks, its_pages) = neighbour;
+        let beside = async {
+            sleep(sim::between(Duration::from_secs(2), Duration::from_secs(10))).await;
+            self.save_together(&JOB, ranks, pages).await
+        };
+        let (beside, its_own) = tokio::join!(beside, self.save_together(job, its_ranks, its_pages));
+        [alone, beside, its_own]
     }
 }
 
@@ -140,7 +199,7 @@ fn more_ranks_never_lower_the_rate_or_take_more_memory() {
         for (ranks, pages) in [(64, 8), (256, 2), (512, 1)] {
             simulate(seed, async {
                 let cluster = Cluster::start(rates, shards);
-                let share = cluster.save_together(ranks, pages).await / rates.iter().sum::<u64>() as f64;
+                let share = cluster.save_together(&JOB, ranks, pages).await / rates.iter().sum::<u64>() as f64;
                 let mib_per_node = 2 * PAGE_MIB * cluster.most_in_flight.get() / rates.len() as u64;
                 eprintln!(
                     "{ranks} ranks, {shards} shards, disks of {rates:?}: {share:.2}, {mib_per_node} MiB per node"
@@ -152,14 +211,47 @@ fn more_ranks_never_lower_the_rate_or_take_more_memory() {
 }
 
 #[test]
+fn ranks_behind_a_slow_link_keep_it_full_and_delay_no_other_host() {
+    const LINK_MIB_PER_SECOND: u32 = 10;
+    for namespace in [NEIGHBOUR.namespace, JOB.namespace] {
+        for (seed, shards) in (1..).zip([1, 1, 1, 4, 4]) {
+            simulate(seed, async {
+                let link = Link { mib_per_second: LINK_MIB_PER_SECOND, turn: Mutex::default() };
+                let slow = Job { namespace, link: Some(Rc::new(link)), ..NEIGHBOUR };
+                let [alone, beside, its_own] =
+                    Cluster::start(&[100; 3], shards).save_beside(8, 16, (&slow, 24, 4)).await;
+                let rates = format!("seed {seed}, {namespace:?}: {alone:.0} alone, {beside:.0} beside {its_own:.1}");
+                eprintln!("{rates}");
+                assert!(1.5 * beside >= alone && its_own >= 0.85 * f64::from(LINK_MIB_PER_SECOND), "{rates}");
+            });
+        }
+    }
+}
+
+#[test]
+fn a_namespace_with_few_ranks_gets_half_of_the_disks_beside_one_with_many() {
+    for seed in 0..5 {
+        simulate(seed, async {
+            let cluster = Cluster::start(&[25; 3], 1);
+            let [alone, beside, its_own] = cluster.save_beside(4, 32, (&NEIGHBOUR, 128, 4)).await;
+            let rates = format!("seed {seed}: {alone:.0} alone, {beside:.0} beside {its_own:.0}");
+            eprintln!("{rates}");
+            // The neighbour saves four times as much, so four fifths of the disks' time are its own.
+            assert!(beside >= 0.4 * 75.0 && its_own >= 0.85 * 0.8 * 75.0, "{rates}");
+        });
+    }
+}
+
+#[test]
 fn a_job_that_dies_with_the_whole_allowance_delays_the_next_by_seconds() {
     simulate(1, async {
         let cluster = Cluster::start(&[250; 3], 1);
-        cluster.save_together(64, 4).await;
-        while cluster.queue(0).grant(Duration::ZERO, Instant::now(), |busy| cluster.place(busy)).await.is_ok() {}
+        cluster.save_together(&JOB, 64, 4).await;
+        let queue = cluster.queue(0);
+        while queue.grant(JOB.writer(0), Duration::ZERO, Instant::now(), |busy| cluster.place(busy)).await.is_ok() {}
 
         let began = Instant::now();
-        cluster.save_together(64, 1).await;
+        cluster.save_together(&JOB, 64, 1).await;
         assert!(began.elapsed() < Duration::from_secs(5), "{:?}", began.elapsed());
     });
 }
@@ -175,7 +267,7 @@ fn saves_outlast_leaders_that_lose_their_queues() {
                     cluster.elect_leaders(2);
                 }
             };
-            let (rate, ()) = tokio::join!(cluster.save_together(128, 3), elections);
+            let (rate, ()) = tokio::join!(cluster.save_together(&JOB, 128, 3), elections);
             assert!(rate >= 0.85 * 75.0, "seed {seed}: {rate}");
         });
     }
@@ -188,10 +280,20 @@ fn a_queue_before_stuck_disks_shows_no_progress() {
         let mut ranks = JoinSet::new();
         for rank in 0..64 {
             let cluster = Rc::clone(&cluster);
-            ranks.spawn_local(async move { cluster.grant(rank).await });
+            ranks.spawn_local(async move { cluster.grant(&JOB, rank).await });
         }
         // The floor takes four pages, and probes pass after 1, 3 and 7 s.
         assert_eq!(ranks.join_all().await.into_iter().flatten().count(), 7);
         assert!(began.elapsed() < TIMEOUT + POLL);
+    });
+}
+
+#[test]
+#[ignore = "temporary control of helper T, not to be committed"]
+fn control_with_one_line() {
+    simulate(1, async {
+        let slow = Job { link: Some(Rc::new(Link { mib_per_second: 10, turn: Mutex::default() })), ..JOB };
+        eprintln!("{:?}", Cluster::start(&[100; 3], 1).save_beside(8, 16, (&slow, 24, 4)).await);
+        eprintln!("{:?}", Cluster::start(&[25; 3], 1).save_beside(4, 32, (&JOB, 128, 4)).await);
     });
 }

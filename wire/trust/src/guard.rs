@@ -6,6 +6,7 @@ use quarry_proto::{refusal::Refusal, v1};
 use quarry_wire::{
     certificate::Role,
     ids::{NodeId, WriterId},
+    sharing::Host,
 };
 use std::{
     future::{Ready, ready},
@@ -95,6 +96,11 @@ impl Caller {
             Self::Known(_) | Self::Unchecked => Ok(()),
         }
     }
+}
+
+/// The address from which the caller of `request` connects.
+pub fn remote_host<T>(request: &tonic::Request<T>) -> Host {
+    request.remote_addr().map(|address| address.ip().to_canonical())
 }
 
 fn allowed_roles(path: &str) -> Result<&'static [Role], Status> {

@@ -16,6 +16,7 @@ mod dialer;
 mod encryption;
 mod guard;
 pub mod identity;
+mod keepalive;
 mod limits;
 mod listener;
 mod multiplex;
@@ -33,7 +34,7 @@ pub use credentials::CredentialsError;
 pub use dial::{Connector, DialError, Expect};
 pub use dialer::Dialer;
 pub use encryption::{EncryptedFolder, EncryptionService};
-pub use guard::{Caller, Guard, Guarded};
+pub use guard::{Caller, Guard, Guarded, remote_host};
 pub use identity::Identity;
 pub use limits::{LimitError, Limits};
 pub use listener::{

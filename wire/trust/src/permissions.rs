@@ -74,6 +74,7 @@ const CALLS: &[(&str, &[Role])] = &[
     ("/quarry.v1.Durability/DecideOrphans", &[Admin]),
     ("/quarry.v1.Journal/ReadPage", &[Reader, Writer]),
     ("/quarry.v1.Journal/ReleaseTickets", &[Reader, Writer]),
+    ("/quarry.v1.Journal/ReportRead", &[Reader, Writer]),
     ("/quarry.v1.Journal/FetchPage", &[DataNode]),
     ("/quarry.v1.Journal/LoadPages", &[Meta]),
     ("/quarry.v1.Journal/RepairPages", &[Meta]),
@@ -272,7 +273,7 @@ mod tests {
         // A damage report alone changes nothing: the data node verifies the copy itself.
         let data_node_calls =
             ["RegionRecord", "ReadFrames", "ReportDamage"].map(|call| format!("/quarry.v1.DataNode/{call}"));
-        let durable_calls = ["Durability/Locate", "Journal/ReadPage", "Journal/ReleaseTickets"]
+        let durable_calls = ["Durability/Locate", "Journal/ReadPage", "Journal/ReleaseTickets", "Journal/ReportRead"]
             .map(|call| format!("/quarry.v1.{call}"));
         // The first opens a bounded number of read-only endpoints.
         let stripes = ["Stripes/OpenStripes", "Fabric/DescribeFabric"].map(|call| format!("/quarry.v1.{call}"));

@@ -8,10 +8,12 @@ use super::{
     hedge::HedgePolicy,
     plan::{Preference, Trouble, plan},
     records::FailedRegions,
+    reports::ReadReports,
     stripes::Stripes,
 };
 use crate::{
     endpoints::{Direction, Endpoints},
+    limits::deadline::Deadline,
     read::{
         damage::DamageReporter,
         pending::{PendingGet, State},
@@ -40,6 +42,7 @@ pub(crate) struct Fetcher {
     pub(crate) stripes: Arc<Stripes>,
     pub(crate) damage: DamageReporter,
     pub(crate) hedging: Mutex<HedgePolicy>,
+    reports: ReadReports,
 }
 
 impl Fetcher {
@@ -53,7 +56,7 @@ impl Fetcher {
         let values = ValuePools::new(Arc::clone(&session), Arc::clone(&endpoints), values);
         let stripes = Stripes::new(Arc::clone(&session));
         let hedging = Mutex::new(HedgePolicy::new());
-        Self { session, endpoints, window, values, stripes, damage, hedging }
+        Self { session, endpoints, window, values, stripes, damage, hedging, reports: ReadReports::default() }
     }
 
     pub(crate) fn preference(&self) -> Preference<'_> {
@@ -84,8 +87,10 @@ impl Fetcher {
         &self,
         namespace: NamespaceId,
         gets: &mut [PendingGet],
-        deadline: Instant,
+        deadline: &Deadline,
     ) -> FailedRegions {
+        let is_fixed = !deadline.is_moving();
+        let deadline = deadline.at();
         let mut failed_regions = FailedRegions::new();
         let is_found = |get: &&mut PendingGet| matches!(get.state, State::Found { .. });
         if gets.iter_mut().any(|get| is_found(&get))
@@ -131,7 +136,11 @@ impl Fetcher {
             let failed = Mutex::new(&mut failed_regions);
             let batch = Batch { fetcher: self, namespace, deadline, has_journals, gets, failed };
             let execution = Execution::new(&batch, &plan);
+            let began = Instant::now();
             execution.run().await;
+            if is_fixed {
+                self.reports.record(&self.session, &plan, began, deadline);
+            }
             for node in execution.into_late_nodes() {
                 self.session.control.paths.record_lost_race(node);
                 late.push(node);

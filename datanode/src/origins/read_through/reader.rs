@@ -31,7 +31,7 @@ use parking_lot::Mutex;
 use quarry_fabric::Wait;
 use quarry_origin::{FailureKind, HeadReply, OriginError, OriginTime};
 use quarry_proto::{objects, refusal::Refusal, v1};
-use quarry_wire::{ids::NamespaceId, object::ObjectKey};
+use quarry_wire::{ids::NamespaceId, object::ObjectKey, sharing::Host};
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::{
     sync::OwnedSemaphorePermit,
@@ -158,6 +158,7 @@ impl ReadThrough {
         self: &Arc<Self>,
         namespaces: &Namespaces,
         request: v1::ReadOriginRequest,
+        host: Host,
         deadline: Instant,
     ) -> Result<PageStream, OriginCallError> {
         let key = objects::key(&request.key)?;
@@ -175,7 +176,8 @@ impl ReadThrough {
         let scope = namespace.scope;
         let etag = request.etag;
         let id = PageId { scope, key: key.clone(), etag: etag.clone(), offset, bytes };
-        let plan = self.staging.plan(PageKey::Origin { scope, key, etag, offset, bytes }, &options, deadline).await?;
+        let page = PageKey::Origin { scope, key, etag, offset, bytes };
+        let plan = self.staging.plan((NamespaceId(request.namespace), host), page, &options, deadline).await?;
         // Hits of the cache say nothing about a queue for the origin.
         let queue = if self.pages.find(&id).is_some() { &self.cache_budget } else { &namespace.read_share };
         let queued = QueuedRead::new(Arc::clone(&queue.activity), &options, deadline);
@@ -197,7 +199,7 @@ impl ReadThrough {
         let mut turn = None;
         if plan.is_cached() || self.pages.find(&id).is_some() {
             turn = self.staging.take_turn(&plan, &[&queued.activity]).await;
-            if let Some(delivery) = plan.answer_cached(&mut None).await {
+            if let Some(mut delivery) = plan.answer_cached(&mut None).await {
                 metrics::page_lookup(Lookup::Hit);
                 let turn = delivery.send_in(turn);
                 return Ok(into_stream(delivery, turn, queued));
@@ -220,7 +222,7 @@ impl ReadThrough {
 
         // The first caller of the flight copies the page into the area, and the others find it there.
         let mut page_lock = self.staging.lock_page(&plan, queued.end).await?;
-        let delivery = match plan.answer_cached(&mut page_lock).await {
+        let mut delivery = match plan.answer_cached(&mut page_lock).await {
             Some(delivery) => delivery,
             None => plan.answer(bytes, crc).await,
         };

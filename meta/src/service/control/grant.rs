@@ -24,6 +24,7 @@ use crate::{
         allowance::{NodeBounds, PageRequest},
         catalog,
         homes::SharedPool,
+        page_queue::Writer,
         reclaim::ReclaimState,
     },
     space::journals::{Admission, Candidates, Journals},
@@ -43,6 +44,7 @@ use quarry_wire::{
     grant::Grant,
     ids::{ExtentId, NamespaceId, NodeId, ShardId},
     limits::GRANT_TTL_MAX,
+    sharing::Host,
     units::{SlotCount, SlotSize, millis},
 };
 use std::{
@@ -75,6 +77,7 @@ pub(crate) enum Contents {
         unuploaded_percent: Option<u8>,
         /// The writer's place in the queue. `None` for a writer of a release that cannot wait there.
         waited_ms: Option<u32>,
+        host: Host,
     },
 }
 
@@ -173,11 +176,12 @@ impl Allocator {
                 // Full journals refuse before the queue, because waiting there would hide the cause.
                 let candidates = Box::pin(self.candidates(shard, &grant_request, policy, contents, deadline)).await?;
                 let unreachable = request.avoid.iter().copied().map(NodeId).collect();
-                if let Contents::Pages { waited_ms: Some(waited_ms), .. } = contents {
+                if let Contents::Pages { waited_ms: Some(waited_ms), host, .. } = contents {
                     let best = candidates.best(policy.copies.into(), SlotCount(1), &unreachable);
                     let pages = self.page_request(shard, &request, policy, &best)?;
                     let waited = Duration::from_millis(waited_ms.into());
-                    let wait = shard.page_queue.wait(&pages, waited, wait_end(QUEUE_TIMEOUT, deadline));
+                    let writer = Writer { id: grant_request.writer, namespace, host };
+                    let wait = shard.page_queue.wait(writer, pages, waited, wait_end(QUEUE_TIMEOUT, deadline));
                     let allotment = match Box::pin(wait).await {
                         Ok(own) => &turn.insert(own).allotment,
                         Err(queued) => return Ok(v1::GrantReply { queued: Some(queued), ..Default::default() }),

@@ -16,6 +16,7 @@
 //! only once, and its copies refer to them by index. Pins and lookups build their replies here too.
 
 use crate::{
+    datanodes::liveness::NodeLiveness,
     groups::Groups,
     service::{
         messages,
@@ -42,7 +43,7 @@ use quarry_wire::{
     ids::{NamespaceId, ShardId},
     key::Key,
     keyring::Keyring,
-    limits::LEASE_MAX,
+    limits::{LEASE_MAX, STREAMED_BYTES_MAX},
     units::LogTime,
 };
 use std::{
@@ -54,6 +55,7 @@ use tokio::time::Instant;
 
 pub(crate) async fn resolve(
     groups: &Groups,
+    liveness: &NodeLiveness,
     request: v1::ResolveRequest,
     confirmation: Confirmation,
     deadline: Instant,
@@ -73,7 +75,13 @@ pub(crate) async fn resolve(
         let disk_timeout = if wanted_lease.is_zero() { left.min(LEASE_MAX) } else { left.min(wanted_lease) } / 2;
         shard.load_from_disk(namespace, &keys, |_| true, disk_timeout, Repeats::default()).await;
         let reply = resolve_leased(shard, namespace, &keys, wanted_lease, confirmation, deadline).await?;
-        let is_unloaded = |item: &v1::Resolved| item.found && item.copies.is_empty();
+        // A page in memory is read without a turn, so it could not yield to the reads that have a deadline.
+        let needs_turn = |item: &v1::Resolved| {
+            item.payload_bytes > STREAMED_BYTES_MAX
+                && liveness.client_reports.is_any_node_yielding(Instant::now())
+                && shard.hosted.read(|state| state.holds_objects(namespace))
+        };
+        let is_unloaded = |item: &v1::Resolved| item.found && item.copies.is_empty() && !needs_turn(item);
         if wanted_lease.is_zero()
             || !reply.items.iter().any(is_unloaded)
             || !shard.hosted.read(|it| it.is_durable(namespace))

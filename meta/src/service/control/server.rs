@@ -102,7 +102,9 @@ impl Control for ControlService {
     async fn resolve(&self, request: Request<v1::ResolveRequest>) -> Result<Response<v1::ResolveReply>, Status> {
         let deadline = self.gate.deadline(&request);
         let confirmation = self.suspend.confirmation(Confirmation::of(request.metadata()));
-        self.gate.call(resolve::resolve(&self.groups, request.into_inner(), confirmation, deadline)).await
+        self.gate
+            .call(resolve::resolve(&self.groups, &self.liveness, request.into_inner(), confirmation, deadline))
+            .await
     }
 
     async fn pin(&self, request: Request<v1::PinRequest>) -> Result<Response<v1::PinReply>, Status> {
@@ -183,7 +185,7 @@ impl Control for ControlService {
         request: Request<v1::ReportPathsRequest>,
     ) -> Result<Response<v1::ReportPathsReply>, Status> {
         let caller = Caller::of(request.extensions());
-        let host = request.remote_addr().map(|address| address.ip().to_canonical());
+        let host = quarry_trust::remote_host(&request);
         self.gate
             .call(async {
                 caller.is_writer(convert::writer_id(&request.get_ref().writer)?, "ReportPaths")?;

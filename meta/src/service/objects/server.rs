@@ -87,14 +87,17 @@ impl ObjectsService {
     }
 }
 
-/// Implements each call by the inherent method of the same name, which gets the message, the caller if the line asks
-/// for it, and the deadline. Rust prefers an inherent method to a trait's, so this is no recursion.
+/// Implements each call by the inherent method of the same name, which gets the message, the caller and its host if the
+/// line asks for them, and the deadline. Rust prefers an inherent method to a trait's, so this is no recursion.
 macro_rules! forward {
-    ($($call:ident($request:ident $(, $caller:ident)?) -> $reply:ident;)*) => {$(
+    ($($call:ident($request:ident $(, $caller:ident $(, $host:ident)?)?) -> $reply:ident;)*) => {$(
         async fn $call(&self, request: Request<v1::$request>) -> Result<Response<v1::$reply>, Status> {
             let deadline = self.gate.deadline(&request);
-            $(let $caller = Caller::of(request.extensions());)?
-            self.gate.call(self.$call(request.into_inner(), $($caller,)? deadline)).await
+            $(
+                let $caller = Caller::of(request.extensions());
+                $(let $host = quarry_trust::remote_host(&request);)?
+            )?
+            self.gate.call(self.$call(request.into_inner(), $($caller, $($host,)?)? deadline)).await
         }
     )*};
 }
@@ -112,7 +115,7 @@ impl Objects for ObjectsService {
         reserve_room(ReserveRoomRequest, caller) -> ReserveRoomReply;
 
         // sessions.rs
-        grant_pages(GrantWithRequest, caller) -> GrantReply;
+        grant_pages(GrantWithRequest, caller, host) -> GrantReply;
         renew_object(ObjectSession, caller) -> RenewObjectReply;
         abort_object(ObjectSession, caller) -> AbortObjectReply;
         publish_object(PublishObjectRequest, caller) -> PublishObjectReply;

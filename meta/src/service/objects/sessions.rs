@@ -27,6 +27,7 @@ use quarry_trust::Caller;
 use quarry_wire::{
     ids::{NamespaceId, ShardId},
     object::SESSION_TTL,
+    sharing::Host,
     units::millis,
     version::Version,
 };
@@ -37,6 +38,7 @@ impl ObjectsService {
         &self,
         request: v1::GrantWithRequest,
         caller: Caller,
+        host: Host,
         deadline: Instant,
     ) -> Result<v1::GrantReply, Refusal> {
         if request.hold_ms != 0 {
@@ -49,7 +51,7 @@ impl ObjectsService {
 
         // Without an origin no page awaits an upload, so the limit on such pages does not apply.
         let unuploaded_percent = if policy.origin.is_some() { Some(self.settings.unuploaded_percent) } else { None };
-        let contents = Contents::Pages { unuploaded_percent, waited_ms: request.waited_ms };
+        let contents = Contents::Pages { unuploaded_percent, waited_ms: request.waited_ms, host };
         self.allocator.grant(grant, terms, contents, deadline).await
     }
 

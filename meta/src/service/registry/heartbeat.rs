@@ -63,6 +63,7 @@ pub(super) fn heartbeat(
         liveness.record_heartbeat(node, Instant::now());
         liveness.record_journal(node, request.journal);
         liveness.paths.record_peers(node, &request.unreachable, Instant::now());
+        liveness.client_reports.record_readers(node, &request.slow_hosts, request.is_yielding, Instant::now());
     }
     Ok(v1::HeartbeatReply {
         void,
@@ -75,6 +76,7 @@ pub(super) fn heartbeat(
         spilled,
         disk_usage: if reports_usage { Some(disk_usage(groups, node)) } else { None },
         withholds_keys: groups.directory.read(|directory| directory.has_entered(StateVersion::V13)),
+        usual_pace: Some(liveness.usual_pace(Instant::now())),
     })
 }
 

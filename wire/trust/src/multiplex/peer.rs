@@ -20,13 +20,14 @@ use quarry_proto::{
 };
 use std::{panic::AssertUnwindSafe, sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout};
-use tonic::{Request, Status};
+use tonic::{Request, Status, transport::server::TcpConnectInfo};
 use tracing::Instrument as _;
 
 /// The caller of one stream.
 pub(super) struct Peer {
     pub(super) server: Multiplexer,
     pub(super) caller: Caller,
+    pub(super) socket: Option<TcpConnectInfo>,
     /// Checks the requests and filters the replies, unless the caller may read everything.
     pub(super) limited: Option<Limited>,
     pub(super) connection: Arc<ConnectionState>,
@@ -99,6 +100,9 @@ impl Peer {
         let permit = permit.insert(self.server.admission.admit(path, &self.connection)?);
         permit.reserve_request(request.get_ref().len())?;
         request.extensions_mut().insert(self.caller.clone());
+        if let Some(socket) = &self.socket {
+            request.extensions_mut().insert(socket.clone());
+        }
         let services = &*self.server.services;
         let reply = match &self.limited {
             Some(client) => client.dispatch(services, path, request).await?,

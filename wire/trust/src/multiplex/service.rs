@@ -71,7 +71,8 @@ impl Service<http::Request<Body>> for Multiplexer {
         }
         let connection = self.admission.state_of(request.extensions().get::<Connection<TcpConnectInfo>>());
         let limited = self.scope.as_ref().and_then(|scope| scope.limited(&request));
-        let peer = Peer { server: self.clone(), caller: Caller::of(request.extensions()), limited, connection };
+        let socket = request.extensions().get().cloned();
+        let peer = Peer { server: self.clone(), caller: Caller::of(request.extensions()), socket, limited, connection };
         let mut response = http::Response::new(Body::new(Session::new(peer, request.into_body())));
         response.headers_mut().insert(http::header::CONTENT_TYPE, GRPC_CONTENT_TYPE);
         ready(Ok(response))

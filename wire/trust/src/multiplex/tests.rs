@@ -109,7 +109,7 @@ impl Open {
         let (connection, (requests, received)) = (ConnectionState::detached(&limits), mpsc::unbounded());
         let opening = http::Request::builder().header(quarry_proto::protocol::HEADER, 2).extension(caller.clone());
         let limited = server.scope.as_ref().unwrap().limited(&opening.body(()).unwrap());
-        let peer = Peer { server: server.clone(), caller, limited, connection: Arc::clone(&connection) };
+        let peer = Peer { server: server.clone(), caller, socket: None, limited, connection: Arc::clone(&connection) };
         let replies = Body::new(Session::new(peer, Body::new(Requests(received))));
         Self { server, connection, requests, replies, inbox: Inbox::default() }
     }

@@ -47,6 +47,7 @@ const CALLS: &[(&str, Access)] = &[
     ("/quarry.v1.Durability/Locate", Named),
     ("/quarry.v1.Journal/ReadPage", Named),
     ("/quarry.v1.Journal/ReleaseTickets", Ticket),
+    ("/quarry.v1.Journal/ReportRead", Cluster),
     ("/quarry.v1.Stripes/OpenStripes", Cluster),
     ("/quarry.v1.Fabric/DescribeFabric", Cluster),
     ("/quarry.v1.Objects/DescribeObjects", Policies),

@@ -34,7 +34,7 @@ pub struct Checkup {
     /// Checks that could not be made. They do not change the state.
     pub unchecked: Vec<String>,
     /// Drained data nodes, journals that are slow, nearly full or have found damage, bad disk tiers, origins without conditional writes, a fabric on a
-    /// loopback address, rails that share an interface, and an upgrade or encryption that is not finished. They do not change the state.
+    /// loopback address, rails that share an interface, slow clients, and an upgrade or encryption that is not finished. They do not change the state.
     pub warnings: Vec<String>,
     /// What each warning is about.
     #[serde(skip)]
@@ -62,6 +62,8 @@ impl Checkup {
         }
         checkup.warn("meta disk", metas.iter().filter_map(|(_, reply)| reply.disk_warning.clone()));
         checkup.warn("meta disk", durable::volatile_folders(&Vec::from_iter(metas.iter().map(|(_, reply)| *reply))));
+        let slow_hosts = super::clients::slow_hosts(metas.iter().map(|(_, reply)| *reply));
+        checkup.warn("slow client", slow_hosts.into_iter().map(super::clients::slow_host_warning));
         checkup.warn("drain", data_nodes.iter().filter_map(drain_warning));
         if !metas.is_empty() && metas.iter().all(|(_, reply)| reply.upgrade_unfinished) {
             checkup.warn("upgrade", [UNFINISHED_UPGRADE.to_owned()]);
@@ -100,7 +102,7 @@ impl Checkup {
     }
 
     /// The warnings, each after its topic: `disk tier`, `drain`, `encryption`, `fabric.bind`, `fabric.rails`, `journal`,
-    /// `meta disk`, `origin`, `space` or `upgrade`.
+    /// `meta disk`, `origin`, `slow client`, `space` or `upgrade`.
     pub fn warnings_by_topic(&self) -> impl Iterator<Item = (&'static str, &String)> {
         self.topics.iter().copied().zip(&self.warnings)
     }

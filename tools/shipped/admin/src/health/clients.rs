@@ -1,4 +1,4 @@
-//! Describes what clients have reported about meta nodes and about their own credentials.
+//! Describes what clients have reported about meta nodes and about their own credentials, and which are slow.
 //!
 //! A client reports to every meta node that it reaches, so the findings come from all replies, and not from a leader's.
 
@@ -7,7 +7,7 @@ use quarry_proto::v1;
 use quarry_tools_common::output::plural;
 use quarry_wire::{limits::EXPIRY_WARNING, units::millis};
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     time::{Duration, UNIX_EPOCH},
 };
 
@@ -31,6 +31,17 @@ pub(super) fn unreachable_metas(replies: &[&v1::StatusReply]) -> Vec<String> {
         problems.push(problem);
     }
     problems
+}
+
+/// The addresses of the clients that some node has found far slower than others.
+pub(super) fn slow_hosts<'a>(replies: impl Iterator<Item = &'a v1::StatusReply>) -> BTreeSet<&'a String> {
+    replies.filter_map(|it| it.client_reports.as_ref()).flat_map(|it| &it.slow_hosts).collect()
+}
+
+pub(super) fn slow_host_warning(host: &String) -> String {
+    format!(
+        "the clients at {host} move pages far more slowly than others do with the same data nodes: check that host's link and load"
+    )
 }
 
 /// Returns one sentence per name whose running clients have a certificate that expires soon.

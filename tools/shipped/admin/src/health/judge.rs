@@ -193,7 +193,7 @@ impl Health {
                 health.add(if may_return { State::Degraded } else { State::Unavailable }, problem);
             }
         }
-        for problem in paths::problems(directory) {
+        for problem in paths::problems(directory, &super::clients::slow_hosts(replies.iter().copied())) {
             health.add(State::Degraded, problem);
         }
         for problem in durable::problems(&DurableShard::all(replies.iter().copied()), &directory.data_nodes) {

@@ -2,10 +2,11 @@
 
 use quarry_proto::v1::{self, PathFault};
 use quarry_tools_common::output::plural;
+use std::collections::BTreeSet;
 
 /// Returns one sentence per data node and fault in a meta node's status. It skips dead and silent nodes, because the
-/// health check reports those separately.
-pub(super) fn problems(directory: &v1::StatusReply) -> Vec<String> {
+/// health check reports those separately. It also skips the complaints that only clients on `slow_hosts` have.
+pub(super) fn problems(directory: &v1::StatusReply, slow_hosts: &BTreeSet<&String>) -> Vec<String> {
     let late_after = super::late_after_ms(directory);
     let running = |id: u64| {
         let node = directory.data_nodes.iter().find(|it| it.node == id);
@@ -15,7 +16,8 @@ pub(super) fn problems(directory: &v1::StatusReply) -> Vec<String> {
     for path in &directory.failed_paths {
         let Some(node) = running(path.node) else { continue };
         let at = format!("data node {} at {}", node.node, node.address);
-        if path.clients > 0 {
+        let is_clients_own = !path.hosts.is_empty() && path.hosts.iter().all(|host| slow_hosts.contains(host));
+        if path.clients > 0 && !is_clients_own {
             problems.push(format!("{at} {}", seen_by_clients(path)));
         }
         // `peers` are the data nodes that have reported this path. Only the reports of running ones count.
@@ -100,7 +102,8 @@ mod tests {
             ],
             ..Default::default()
         };
-        let found = problems(&directory);
+        assert_eq!(problems(&directory, &[&"10.0.0.9".to_owned()].into()).len(), 1, "that client is slow itself");
+        let found = problems(&directory, &BTreeSet::new());
         assert_eq!(
             found.iter().map(|it| it.split(": ").next().unwrap()).collect::<Vec<_>>(),
             [
@@ -109,6 +112,6 @@ mod tests {
             ]
         );
         directory.data_nodes[0].silent_ms = 5_000;
-        assert!(problems(&directory).is_empty());
+        assert!(problems(&directory, &BTreeSet::new()).is_empty());
     }
 }

@@ -1,0 +1,15 @@
+//! How the clients of one bottleneck share it (decision 0105).
+//!
+//! A data node's queue of readers and a shard's queue of writers use the same rules. [`Shares`] keeps namespaces
+//! equal, and [`SlowHosts`] finds the hosts that their own link limits. Callers supply the time.
+
+mod rate;
+mod shares;
+mod slow_hosts;
+
+pub use rate::Rate;
+pub use shares::Shares;
+pub use slow_hosts::{SlowHosts, Transfer};
+
+/// The address from which a client connects. `None` if the transport has none.
+pub type Host = Option<std::net::IpAddr>;

@@ -1,0 +1,134 @@
+//! Finds the client hosts that their own link limits, so that the health check can name them.
+//!
+//! A late transfer alone proves nothing, because the node may be the slow one. It is *outrun* if another host was far
+//! faster with each of its nodes at the same time. A host is slow after several such transfers without a quick one.
+
+use super::Host;
+use crate::ids::NodeId;
+use std::{
+    collections::BTreeMap,
+    net::IpAddr,
+    time::{Duration, Instant},
+};
+
+/// A transfer at this rate is quick.
+const QUICK_BYTES_PER_SECOND: f64 = 2_097_152.0;
+/// A slower one is late if it takes this long. Otherwise its time may be all latency.
+const LATE: Duration = Duration::from_secs(1);
+/// How much faster the other host must have been, in its one transfer and in all of them together.
+const OUTRUN_FACTORS: [f64; 2] = [2.0, 4.0];
+const OUTRUN_TRANSFERS_MIN: u32 = 4;
+/// How long a slower transfer does not replace the record of a node.
+const RECORD_TTL: Duration = Duration::from_secs(1);
+/// How long a verdict outlasts the host's last late transfer.
+const VERDICT_TTL: Duration = Duration::from_secs(30);
+
+/// A transfer that has ended.
+#[derive(Clone, Copy, Debug)]
+pub struct Transfer<'a> {
+    /// The client's host.
+    pub host: Host,
+    /// The nodes that it has waited for.
+    pub nodes: &'a [NodeId],
+    /// Its time.
+    pub took: Duration,
+    /// The bytes that it has moved.
+    pub bytes: u64,
+    /// The transfers that its host had in flight, including this one. They divide the host's link.
+    pub concurrent: usize,
+}
+
+/// In bytes per second.
+#[derive(Clone, Copy, Debug)]
+struct Speed {
+    of_transfer: f64,
+    of_host: f64,
+}
+
+impl Speed {
+    fn outruns(self, other: Self) -> bool {
+        self.of_transfer >= OUTRUN_FACTORS[0] * other.of_transfer && self.of_host >= OUTRUN_FACTORS[1] * other.of_host
+    }
+}
+
+/// The evidence about all hosts.
+#[derive(Default, Debug)]
+pub struct SlowHosts {
+    /// For each node, a recent quick transfer and its end.
+    records: BTreeMap<NodeId, (Speed, Instant)>,
+    /// The transfers of a host that were outrun, and when its last late one ended.
+    suspects: BTreeMap<IpAddr, (u32, Instant)>,
+}
+
+impl SlowHosts {
+    /// Records a transfer that has just ended.
+    pub fn record(&mut self, now: Instant, Transfer { host, nodes, took, bytes, concurrent }: Transfer<'_>) {
+        let Some(host) = host else { return };
+        let of_transfer = bytes as f64 / took.as_secs_f64();
+        let speed = Speed { of_transfer, of_host: of_transfer * concurrent as f64 };
+        if of_transfer >= QUICK_BYTES_PER_SECOND {
+            self.suspects.remove(&host);
+            for node in nodes {
+                let (record, at) = self.records.entry(*node).or_insert((speed, now));
+                if speed.of_host >= record.of_host || now - *at >= RECORD_TTL {
+                    (*record, *at) = (speed, now);
+                }
+            }
+            return;
+        }
+        if took < LATE {
+            return;
+        }
+
+        let was_faster = |node| self.records.get(node).is_some_and(|(it, at)| it.outruns(speed) && now - *at < took);
+        let is_outrun = nodes.iter().all(was_faster);
+        self.suspects.retain(|_, (_, at)| now - *at < VERDICT_TTL);
+        let (outrun, at) = self.suspects.entry(host).or_insert((0, now));
+        *outrun += u32::from(is_outrun);
+        if is_outrun || *outrun >= OUTRUN_TRANSFERS_MIN {
+            *at = now;
+        }
+    }
+
+    /// The hosts that are slow now.
+    pub fn list(&self, now: Instant) -> impl Iterator<Item = IpAddr> {
+        let is_slow = move |(outrun, at): (u32, Instant)| outrun >= OUTRUN_TRANSFERS_MIN && now - at < VERDICT_TTL;
+        self.suspects.iter().filter(move |(_, evidence)| is_slow(**evidence)).map(|(host, _)| *host)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{super::rate::tests::start, *};
+
+    const SECOND: Duration = Duration::from_secs(1);
+    const NODES: [NodeId; 2] = [NodeId(1), NodeId(2)];
+
+    fn page(host: u8, nodes: &[NodeId], took: Duration, concurrent: usize) -> Transfer<'_> {
+        Transfer { host: Some([10, 0, 0, host].into()), nodes, took, bytes: 4 << 20, concurrent }
+    }
+
+    /// Host 1 ends four pages of 10 s on both nodes, and host 2 has ended one of 0.1 s on `quick_nodes` meanwhile.
+    fn after_late_pages(now: Instant, quick_nodes: &[NodeId], concurrent: usize) -> SlowHosts {
+        let mut hosts = SlowHosts::default();
+        hosts.record(now, page(2, quick_nodes, SECOND / 10, 1));
+        (0..4).for_each(|_| hosts.record(now + SECOND, page(1, &NODES, 10 * SECOND, concurrent)));
+        hosts
+    }
+
+    #[test]
+    fn a_host_is_slow_only_if_neither_a_node_nor_its_own_load_explains_its_pages() {
+        let now = start();
+        let slow = |quick_nodes, concurrent| after_late_pages(now, quick_nodes, concurrent).list(now).count();
+        assert_eq!([slow(&NODES, 8), slow(&NODES[..1], 8), slow(&NODES, 64)], [1, 0, 0]);
+    }
+
+    #[test]
+    fn the_verdict_ends_with_a_quick_transfer_or_with_time() {
+        let now = start();
+        let mut hosts = after_late_pages(now, &NODES, 1);
+        assert_eq!([VERDICT_TTL, 2 * VERDICT_TTL].map(|later| hosts.list(now + later).count()), [1, 0]);
+        hosts.record(now + SECOND, page(1, &NODES, SECOND, 1));
+        assert_eq!(hosts.list(now + SECOND).count(), 0);
+    }
+}
