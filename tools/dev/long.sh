@@ -79,6 +79,8 @@ run_long() {
         losses) step losses tools/test-python --installed -s -o faulthandler_timeout=0 tests/losses/long_losses.py ;;
         engines)
             step model tools/test-python --installed --model
+            # The gate has run the tests that the connector and the tier share only with the connector.
+            step vllm-tier env QUARRY_TEST_TIER=1 tools/test-engine --installed vllm==0.36.0
             for release in vllm==0.34.0 vllm==0.35.0 sglang==0.5.23; do
                 step "$release" tools/test-engine --installed --serve "$release"
             done

@@ -1,4 +1,4 @@
-"""A secondary tier for vLLM's `OffloadingConnector`. See docs/use/engines/vllm.md.
+"""A secondary tier for vLLM's `OffloadingConnector`. See docs/use/engines/vllm-tier.md.
 
 This file runs the tier's jobs, and `_engines/vllm_admission.py` decides which requests wait for them. The tier keeps a
 request's answers until it runs or ends. vLLM serializes all calls, and only `drain_jobs` and `shutdown` wait.
@@ -11,16 +11,16 @@ The CPU tier is vLLM's own cache in host memory, which loads fill and stores rea
 """
 
 import logging
-import math
 import time
 from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
 from itertools import compress
 from typing import Any
 
-from ._core.settings import parse_setting
+from ._core.settings import parse_setting, seconds_setting
 from ._engines.faults import contained
-from ._engines.recent import RecentNames
+from ._engines.pace import EXTRA_WAIT_DEFAULT
+from ._engines.recent import REFRESH_SECONDS, RecentNames
 from ._engines.vllm_admission import Admission
 from ._engines.vllm_compat import (
     VLLM,
@@ -39,23 +39,19 @@ from ._engines.vllm_compat import (
     chunk_format,
     engine_config,
 )
-from ._engines.vllm_connector import Connector, Defer, Prompt, Walk
 from ._engines.vllm_identity import describe
 from ._engines.vllm_keys import HOOKS, Keys
 from ._engines.vllm_lookups import Lookups
 from ._engines.vllm_request import Request
 from ._engines.vllm_room import Room
+from ._engines.vllm_tiering import Connector, Defer, Prompt, Walk
 from .blocks import BlockClient, Job, Outcome, Queue
-from .errors import ConfigurationError
 from .prometheus import export
 
 __all__ = ["QuarryTier"]
 
 # A reset or another hit can take a loaded chunk before its request runs. The limit ends such a cycle.
 _LOADS_PER_CHUNK_MAX = 3
-# vLLM offers every chunk of every request. One that was loaded or stored within this time is not checked again.
-_REFRESH_SECONDS = 1.0
-_EXTRA_WAIT_DEFAULT = 0.05
 
 _logger = logging.getLogger("quarry_store")
 
@@ -100,7 +96,7 @@ class QuarryTier(Tier):
             )
             _warn_of_lost_hits(engine.kv_cache_config, offloading_spec.config.cache.blocks_per_chunk)
             self._reports_stores = _reports_stores(enable_kv_events, offloading_spec)
-        extra_wait = _extra_wait(extra_wait)
+        extra_wait = seconds_setting("extra_wait", extra_wait, EXTRA_WAIT_DEFAULT)
 
         others = ["salt", "training_run", "harmless_rpcs", "extra_wait"]
         others += ["access_mode", "backpressure", "enable_kv_events", "locality"]
@@ -116,8 +112,8 @@ class QuarryTier(Tier):
         self._requests: dict[str, Request] = {}
         self._computing: dict[str, Prompt] = {}
         self._arrived: list[OffloadKey] = []
-        self._recent = RecentNames(_REFRESH_SECONDS)
-        self._lookups = Lookups(self.client, self._submit)
+        self._recent = RecentNames(REFRESH_SECONDS)
+        self._lookups = Lookups(self.client, self._submit, self.client.count_unused)
 
         connector = self._connector = Connector(engine.connector)
         self._has_manager_hooks = False
@@ -264,10 +260,7 @@ class QuarryTier(Tier):
     def _ask(self, request: Request, keys: Collection[OffloadKey]) -> None:
         # After a weight update, an engine that holds KV must reset its cache before it shares chunks again.
         self._keys.holds_kv = True
-        new = [key for key in keys if key not in request.answers]
-        answers = self._lookups.ask(self._names(request.context, new))
-        request.answers.update(zip(new, answers, strict=True))
-        request.awaited += answers
+        self._lookups.ask(request, self._keys.prefix(request.context.req_id), keys)
 
     @contained(lambda tier, _request, job, *_: tier._fail(job))
     def _finish_load(self, request: Request, job: TransferJob, names: list[bytes], outcome: Outcome) -> None:
@@ -343,20 +336,13 @@ class QuarryTier(Tier):
                 self.client.count_unused(cause, chunks)
 
     def _names(self, context: ReqContext, keys: Iterable[OffloadKey]) -> list[bytes]:
-        prefix = b"vllm/" + self._keys.digest(context.req_id)
+        prefix = self._keys.prefix(context.req_id)
         return [prefix + key for key in keys]
 
     def _chunks(self, chunk_ids: Iterable[int]) -> list[memoryview]:
         """The IDs must be Python integers. Offsets would overflow the int32 of vLLM's arrays at 2 GiB."""
         size = self.block_size_bytes
         return [self._pool[index * size : (index + 1) * size] for index in chunk_ids]
-
-
-def _extra_wait(setting: object) -> float:
-    seconds: float = _EXTRA_WAIT_DEFAULT if setting is None else parse_setting("extra_wait", setting, float)
-    if not 0 <= seconds < math.inf:
-        raise ConfigurationError(f"the Quarry setting extra_wait must be 0 or more seconds, not {setting!r}")
-    return seconds
 
 
 def _reports_stores(enable_kv_events: object, spec: OffloadingSpec) -> bool:

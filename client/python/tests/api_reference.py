@@ -45,6 +45,7 @@ PLUGINS = {
     "QuarryReader": ["checkpoint_id"],
     "QuarryWriter": ["checkpoint_id", "wait_for_origin"],
     "QuarryCallback": ["download"],
+    "QuarryConnector": [],
     "QuarryL2Adapter": [],
     "QuarryLMCacheConnector": [],
     "QuarryStorage": [],

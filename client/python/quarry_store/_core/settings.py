@@ -1,5 +1,6 @@
 """The settings of a connection."""
 
+import math
 import os
 import re
 from dataclasses import dataclass, replace
@@ -73,3 +74,10 @@ def parse_setting(name: str, value: object, kind: type) -> Any:
         return kind(str(value))
     except ValueError:
         raise ConfigurationError(f"the Quarry setting {name} must be a number without a unit, not {value!r}") from None
+
+
+def seconds_setting(name: str, value: object, default: float) -> float:
+    seconds: float = default if value is None else parse_setting(name, value, float)
+    if not 0 <= seconds < math.inf:
+        raise ConfigurationError(f"the Quarry setting {name} must be 0 or more seconds, not {value!r}")
+    return seconds

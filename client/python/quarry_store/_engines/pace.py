@@ -6,6 +6,9 @@ Time is an argument. Both estimates err in favour of the load, because a hit als
 from bisect import bisect_right
 from typing import NamedTuple
 
+EXTRA_WAIT_DEFAULT = 0.05
+"""The seconds by which waiting for a hit may exceed computing it."""
+
 # A few tokens take as long as one step, and so say little about the rate.
 _MEASURED_TOKENS_MIN = 256
 _REMEMBERED_TOKENS = 1 << 17

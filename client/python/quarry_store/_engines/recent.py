@@ -5,6 +5,9 @@ from typing import TypeVar
 
 Name = TypeVar("Name", bound=Hashable)
 
+REFRESH_SECONDS = 1.0
+"""vLLM offers every chunk of every request. One that was loaded or stored within this time is not checked again."""
+
 
 class RecentNames:
     """A set whose names expire after at most `seconds`, and after at least half of that."""

@@ -13,14 +13,11 @@ from enum import Enum, auto
 
 from .pace import ComputeRate, LoadRate
 from .vllm_compat import LookupResult, OffloadKey
-from .vllm_connector import Connector, Defer, Prompt, Walk
 from .vllm_request import Plan, Request
 from .vllm_room import Room
-from .vllm_search import HEAD_CHUNKS, Search
+from .vllm_search import HEAD_CHUNKS, STEP_SEARCH_CHUNKS, STEP_WALK_CHUNKS, Search
+from .vllm_tiering import Connector, Defer, Prompt, Walk
 
-# No user gets a token during a step. It begins no further search or walk after this many chunks of that kind.
-_STEP_SEARCH_CHUNKS = 4096
-_STEP_WALK_CHUNKS = 2048
 # Long hits are looked up only this many CPU tiers ahead, because their locks keep the cluster from evicting.
 _LOOKAHEAD_TIERS = 2
 # The wait for room that stores occupy, until the engine's speed is known.
@@ -156,7 +153,7 @@ class Admission:
             return _Wait.SLOW
         if needs_room and not self._has_room(plan):
             return _Wait.ROOM
-        if plan.search.spanned_chunks and self._step.walked_chunks >= _STEP_WALK_CHUNKS:
+        if plan.search.spanned_chunks and self._step.walked_chunks >= STEP_WALK_CHUNKS:
             return _Wait.TURN
         if needs_room:
             self._admit(request, plan)
@@ -167,7 +164,7 @@ class Admission:
         while search.piece:
             is_long = len(search.piece) > HEAD_CHUNKS
             if plan.absent is None:
-                if is_long and step.searched_chunks >= _STEP_SEARCH_CHUNKS:
+                if is_long and step.searched_chunks >= STEP_SEARCH_CHUNKS:
                     return _Wait.TURN
                 step.searched_chunks += len(search.piece)
                 plan.absent = self._connector.absent(search.piece)
@@ -236,12 +233,8 @@ class Admission:
         return self.load_rate.exceeds(time.monotonic(), len(keys) * self._chunk_bytes, computing + self._extra_wait)
 
     def _is_lookup_late(self, request: Request, plan: Plan) -> bool:
-        """A lookup may take half of the time of computing, which leaves the other half for the load."""
-        answer = request.unfinished_answer()
         computing = self.compute_rate.seconds(self._step.deferred_tokens + len(plan.prompt.wanted))
-        if answer is None or answer.sent_at is None or computing is None:
-            return False
-        return time.monotonic() - answer.sent_at > computing / 2 + self._extra_wait
+        return request.is_lookup_late(time.monotonic(), computing, self._extra_wait)
 
     def _walk_without_loads(self, plan: Plan) -> Walk:
         """vLLM would wait for any chunk that is being loaded, so the hit must end before the first of them."""

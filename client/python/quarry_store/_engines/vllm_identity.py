@@ -3,7 +3,7 @@
 A setting that is wrongly left out makes a model answer with the wrong KV, whereas a needless one only costs hits. Of
 the model and the cache, every setting therefore counts unless it is listed here as harmless, also in future releases.
 
-The tier and the connector for LMCache share this file, so it must import under the releases of both.
+The connector, the tier and LMCache's connector share this file, so it must import under the releases of all.
 """
 
 import dataclasses

@@ -5,7 +5,7 @@ vLLM does not tell a connector of an update, so the hooks at the end of this fil
 into the keys, so that no other engine finds those chunks. `Loras` does the same for the requests that use a LoRA
 adapter.
 
-The tier and the connector for LMCache share this file, so it must import under the releases of both.
+The connector, the tier and LMCache's connector share this file, so it must import under the releases of all.
 """
 
 import hashlib
@@ -21,6 +21,7 @@ from ..errors import ConfigurationError
 from .hooks import Call, Hooks
 from .identity import Identity
 from .vllm_evidence import examine_files, locations, starting_core, sum_workers
+from .vllm_hosts import Hosts
 from .vllm_loras import Loras
 from .weights import UNVERSIONED, Advice, Weights, name_setting
 
@@ -58,6 +59,7 @@ class Keys:
 
     `config` is the engine's `VllmConfig`, `label` and `parts` are those of its `Identity`, and the user's settings
     follow. `has_cpu_tier` says whether the connector keeps KV under vLLM's own keys, which do not name the weights.
+    Without `hosts`, the scheduler's files stand for those of all workers.
     """
 
     def __init__(
@@ -67,6 +69,7 @@ class Keys:
         parts: Mapping[str, object],
         *,
         has_cpu_tier: bool,
+        hosts: Hosts | None = None,
         salt: object = None,
         training_run: object = None,
         harmless_rpcs: object = None,
@@ -78,12 +81,14 @@ class Keys:
         self.version = UNVERSIONED
         self.holds_kv = False
         """Whether the engine has seen a request since its caches were last reset."""
-        self.loras = Loras()
+        self.loras = Loras(spans_hosts=bool(hosts and hosts.are_several))
         if logging.getLogger("vllm").isEnabledFor(logging.DEBUG):
             _logger.setLevel(logging.DEBUG)
         self._identity = Identity(label, parts)
         self._location = repr(locations(config))
-        self.weights = Weights(examine_files(config), _ADVICE, is_named=bool(self._salt), has_run=bool(self._run))
+        self._hosts = hosts
+        files = hosts.files if hosts else examine_files(config)
+        self.weights = Weights(files, _ADVICE, is_named=bool(self._salt), has_run=bool(self._run))
 
         core = starting_core()
         # The core owns the connector, and must be freed with its model.
@@ -91,10 +96,16 @@ class Keys:
         # A `MultiConnector` gives each of its connectors a copy of the configuration.
         self.config = core.vllm_config if core else config
         self._cause = "at the start"
+        if hosts:
+            hosts.poll(core)
         if self.weights.needs_sum or (core and _is_in_process(core)):
             self._sum()
         self._model_digest()
         _instances.add(self)
+
+    def prefix(self, request_id: str) -> bytes:
+        """The start of the names of this request's chunks."""
+        return b"vllm/" + self.digest(request_id)
 
     def digest(self, request_id: str) -> bytes:
         """Identifies the weights and the configuration that compute this request's KV now."""
@@ -126,6 +137,8 @@ class Keys:
         will_compute = running or (waiting and not (core and core.is_scheduler_paused()))
         if will_compute:
             self.holds_kv = True
+            if self._hosts:
+                self._hosts.poll(core)
             if self.weights.needs_sum and not (core and core.model_executor.is_sleeping):
                 self._sum()
         # This logs when sharing begins or ends.

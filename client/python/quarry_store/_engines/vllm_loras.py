@@ -1,7 +1,7 @@
 """Follows which weights stand behind the LoRA adapters of one vLLM engine. `vllm_keys` reports the events.
 
 vLLM's keys name an adapter by its name and path. Its workers hold it by a number, and read its files whenever they lack
-that number. Once the files change or a number is reused, the tier cannot know which weights compute a chunk. The
+that number. Once the files change or a number is reused, Quarry cannot know which weights compute a chunk. The
 adapter is then private for good, because the engine's own cache may hold KV of both.
 
 `lora` is always one of vLLM's `LoRARequest`s.
@@ -26,7 +26,8 @@ _logger = logging.getLogger("quarry_store")
 class Loras:
     """The adapters that an engine has seen, and the requests that use them."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, spans_hosts: bool = False) -> None:
+        self._spans_hosts = spans_hosts
         self._adapters: dict[tuple[str, str], _Adapter] = {}
         self._by_number: dict[int, _Adapter] = {}
         self._uses: WeakValueDictionary[str, _Use] = WeakValueDictionary()
@@ -90,21 +91,26 @@ class Loras:
             raise RuntimeError(f"the engine has loaded more than {_ADAPTERS_MAX} LoRA adapters; restart it")
         key = lora.lora_name, lora.lora_path
         if key not in self._adapters:
-            self._adapters[key] = _Adapter(*key)
+            self._adapters[key] = _Adapter(*key, spans_hosts=self._spans_hosts)
         return self._adapters[key]
 
 
 class _Adapter:
-    def __init__(self, name: str, path: str) -> None:
+    def __init__(self, name: str, path: str, *, spans_hosts: bool) -> None:
         self.was_active = False
         self._label = f"{name!r} at {path!r}"
         self._why_private: str | None = None
         self._has_warned = False
         # The path of a snapshot names its commit, so vLLM's key suffices.
-        self._files = None if is_snapshot(path) else LoraFiles(path)
+        is_commit = is_snapshot(path)
+        self._files = None if is_commit or spans_hosts else LoraFiles(path)
         self._tag = self._files.content() if self._files else None
         if self._files and self._tag is None:
             self.make_private("its files cannot be read")
+        self._remedy = "Load it from a readable folder under a new name and ID, or restart the engine."
+        if spans_hosts and not is_commit:
+            self.make_private("the engine's other hosts may have other files at that path")
+            self._remedy = "Load it by the path of a snapshot in Hugging Face's cache."
 
     def tag(self) -> str | None:
         # A worker may read the files long after a request has arrived, so each use of the keys checks them.
@@ -114,10 +120,10 @@ class _Adapter:
         if self._why_private and not self._has_warned:
             self._has_warned = True
             _logger.warning(
-                "This engine shares no blocks of the LoRA adapter %s through Quarry, because %s. "
-                "Load it from a readable folder under a new name and ID, or restart the engine.",
+                "This engine shares no blocks of the LoRA adapter %s through Quarry, because %s. %s",
                 self._label,
                 self._why_private,
+                self._remedy,
             )
         return self._tag
 

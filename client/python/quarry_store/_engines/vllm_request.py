@@ -6,9 +6,9 @@ from dataclasses import dataclass, field
 
 from .._core.unused import UnusedCause
 from .vllm_compat import LookupResult, OffloadKey, ReqContext
-from .vllm_connector import Prompt
-from .vllm_lookups import Answer
+from .vllm_lookups import Asker
 from .vllm_search import Search
+from .vllm_tiering import Prompt
 
 
 @dataclass
@@ -31,13 +31,11 @@ class Plan:
     """Since when it waits for room that no other hit is about to free."""
 
 
-@dataclass
-class Request:
+@dataclass(eq=False)
+class Request(Asker):
     context: ReqContext
     plan: Plan | None = None
     """None for a request that reaches the tier without the connector, as that of a peer does."""
-    answers: dict[OffloadKey, Answer] = field(default_factory=dict)
-    awaited: list[Answer] = field(default_factory=list)
     loads: Counter[OffloadKey] = field(default_factory=Counter)
     """How often each chunk was loaded."""
     is_late: bool = False
@@ -45,17 +43,9 @@ class Request:
     loss: UnusedCause = "declined"
     """The cause to count if it does not use its whole hit."""
 
-    def unfinished_answer(self) -> Answer | None:
-        while self.awaited and self.awaited[-1].result is not LookupResult.RETRY:
-            self.awaited.pop()
-        return self.awaited[-1] if self.awaited else None
-
     def fail_load(self, keys: Iterable[OffloadKey]) -> None:
-        """Turns the answers into misses for all requests that share them, so that the load is not repeated."""
         self.loss = "load_failed"
-        for key in keys:
-            if key in self.answers:
-                self.answers[key].result = LookupResult.MISS
+        self.turn_into_misses(keys)
 
     def unused_hits(self) -> Counter[UnusedCause]:
         """Counts the chunks that Quarry has found in vain. Call it when the request starts to run, or ends before."""

@@ -6,7 +6,7 @@ Their chunks are pinned as they arrive. Otherwise later loads would evict a hit 
 from collections.abc import Collection, Iterable
 
 from .vllm_compat import OffloadKey
-from .vllm_connector import Connector
+from .vllm_tiering import Connector
 
 
 class Room:

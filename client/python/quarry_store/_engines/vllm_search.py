@@ -2,22 +2,36 @@
 
 Full attention needs every chunk before a hit's end, so those groups are searched from the head up to their first gap.
 Groups with a window or recurrent state need only the last chunks. If those are missing, vLLM's own walk searches on.
+
+The connector and the tier share this file.
 """
 
 from collections.abc import Container, Sequence
+from typing import NamedTuple
 
-from .vllm_compat import OffloadKey
-from .vllm_connector import Group
+from vllm.v1.kv_offload.base import OffloadKey
 
 HEAD_CHUNKS = 64
-"""The size of the first piece, which is all that an unknown prompt costs."""
+"""The usual size of the first piece, which is all that an unknown prompt costs."""
 _PIECE_CHUNKS = 2048
+# No user gets a token during a step. It begins no further search or walk after this many chunks of that kind.
+STEP_SEARCH_CHUNKS = 4096
+STEP_WALK_CHUNKS = 2048
+
+
+class Group(NamedTuple):
+    """The chunks of a prompt in one group of layers."""
+
+    keys: Sequence[OffloadKey]
+    chunk_tokens: int
+    window_chunks: int | None
+    """How many chunks a hit needs before its end. None for full attention, which needs all."""
 
 
 class Search:
     """The search for the tokens `wanted`. Call `record` for each `piece`, until there is none."""
 
-    def __init__(self, groups: Sequence[Group], wanted: range) -> None:
+    def __init__(self, groups: Sequence[Group], wanted: range, head_chunks: int = HEAD_CHUNKS) -> None:
         self.wanted = wanted
         self.end = wanted.stop
         """No hit reaches beyond this token."""
@@ -29,7 +43,7 @@ class Search:
         self._windows = [it for it in groups if it.window_chunks is not None]
         self._searched = wanted.start
         self._is_last_piece = False
-        self._plan(HEAD_CHUNKS)
+        self._plan(head_chunks)
 
     @property
     def spanned_chunks(self) -> int:

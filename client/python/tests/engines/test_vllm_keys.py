@@ -14,7 +14,8 @@ import quarry_store
 from quarry_store import Namespace
 from quarry_store._engines import vllm_compat
 from quarry_store.errors import ConfigurationError
-from vllm_rig import CHUNK_TOKENS, HIT, Start, folder, setting, start, tensor_parallel
+from vllm_either import IS_CONNECTOR, start
+from vllm_rig import CHUNK_TOKENS, HIT, Start, folder, setting, tensor_parallel
 
 __all__ = ["folder", "start"]
 
@@ -32,14 +33,15 @@ DIFFERENT = {
     "scales": {"adjust": lambda it: it.model_config.hf_config.update({"quantization_config": {"group_size": 64}})},
     "KV dtype": {"adjust": setting("cache_config", "cache_dtype", "fp8")},
     "layers without FP8": {"adjust": setting("cache_config", "kv_cache_dtype_skip_layers", ["0"])},
-    "layout": {"adjust": setting("cache_config", "kv_cache_layout", "LBHNC")},
+    "layout": {"adjust": setting("cache_config", "kv_cache_layout", "LBNHC" if IS_CONNECTOR else "LBHNC")},
     "random weights": {"adjust": setting("load_config", "load_format", "dummy")},
     "ignored files": {"adjust": setting("load_config", "ignore_patterns", ["*.bin"])},
     "attention": {"adjust": setting("attention_config", "use_non_causal", True)},
-    "tensor parallel size": tensor_parallel(2, canonical=False),
-    "canonical layout": tensor_parallel(1, canonical=True),
     "salt": {"salt": "weights-2"},
 }
+if not IS_CONNECTOR:
+    DIFFERENT["tensor parallel size"] = tensor_parallel(2, canonical=False)
+    DIFFERENT["canonical layout"] = tensor_parallel(1, canonical=True)
 ALIKE = {
     "the setting of 0.4.0": {"key_format": 2},
     "a revision of a folder": {"model": {"revision": "v2"}},
@@ -57,11 +59,10 @@ ALIKE = {
 
 def test_exactly_the_settings_that_change_the_kv_separate_engines(start: Start) -> None:
     def reused(change: dict[str, object]) -> int | None:
-        engine = start(**{"cpu_chunks": 2} | change)
+        engine = start(**{"cpu_chunks": 4} | change)
         tokens = engine.run(range(CHUNK_TOKENS + 1))
         # A miss must come from the key, and not from an error or a chunk of another size.
-        stats = engine.tier.client.stats()
-        assert (stats.lookups.succeeded, stats.stores.succeeded) == ((1, 0) if tokens else (0, 1))
+        assert engine.moved() == ((1, 1, 0) if tokens else (0, 0, 1))
         return tokens
 
     assert reused({}) == 0
@@ -139,3 +140,11 @@ def test_the_check_at_the_start_names_each_private_member_that_the_tier_uses() -
     own = re.findall(r"(?:\bself\.|\bdef |from \.)(_[a-z]\w*)", source)
     used = set(re.findall(r"\.(_[a-z]\w*)", source)).difference(own)
     assert used == {call.rpartition(".")[2] for call in vllm_compat._CALLS if "._" in call}
+
+
+def test_the_connector_uses_no_private_member_of_vllm() -> None:
+    package = Path(quarry_store.__file__).parent
+    files = [package / "vllm_connector.py", *(package / "_engines/vllm_connector").glob("*.py")]
+    for source in (file.read_text() for file in files):
+        own = re.findall(r"(?:\bself\.(?=\w+(?:: .*)? = )|\bdef |from \.+)(_[a-z]\w*)", source)
+        assert set(re.findall(r"\.(_[a-z]\w*)", source)) <= set(own)

@@ -11,7 +11,8 @@ from vllm.lora.request import LoRARequest
 from vllm.v1.request import Request
 
 from support import link_blobs
-from vllm_rig import CHUNK_TOKENS, Engine, Start, folder, start
+from vllm_either import start
+from vllm_rig import CHUNK_TOKENS, Engine, Start, folder
 
 __all__ = ["folder", "start"]
 
@@ -122,7 +123,7 @@ def test_the_commit_names_a_lora_from_a_hub(serve: Start, tmp_path: Path, monkey
 
 def test_a_finished_request_keeps_its_digest_and_a_snapshot_needs_none(serve: Start, tmp_path: Path) -> None:
     engine = serve()
-    digest = engine.tier._keys.digest
+    digest = engine.keys.digest
     local = add(engine, train(tmp_path, b"first"))
     snapshot = add(engine, LoRARequest("hub", 2, f"/hub/models--org--sql/snapshots/{'a' * 40}"))
     before = digest(local)

@@ -17,7 +17,8 @@ from vllm.v1.engine.core import CheckpointState
 from quarry_store import Namespace
 from quarry_store._engines import model_files, vllm_keys
 from quarry_store._engines.vllm_keys import HOOKS
-from vllm_rig import CHUNK_TOKENS, HIT, Engine, Start, folder, setting, start, tensor_parallel, write_model
+from vllm_either import start
+from vllm_rig import CHUNK_TOKENS, HIT, Engine, Start, folder, setting, tensor_parallel, write_model
 
 __all__ = ["folder", "start"]
 
@@ -163,9 +164,9 @@ def test_an_engine_with_kv_of_the_old_weights_is_private_until_a_reset(
 
     # A trainer resets only the GPU's cache, and the CPU tier must not serve the old KV then.
     assert unreset.core.reset_prefix_cache()
-    with patch.object(unreset.tier.client, "load", wraps=unreset.tier.client.load) as load:
-        assert unreset.run(LONG) == LONG_HIT
-    assert sum(len(call.args[0]) for call in load.call_args_list) == 6
+    _, loaded_before, _ = unreset.moved()
+    assert unreset.run(LONG) == LONG_HIT
+    assert unreset.moved()[1] - loaded_before == 6
 
 
 def test_a_call_that_keeps_the_weights_keeps_the_sharing(start: Start, caplog: pytest.LogCaptureFixture) -> None:
@@ -250,7 +251,7 @@ def test_an_engine_whose_hook_fails_serves_on_and_shares_nothing(
     start().run()
     stored = set(namespace.list())
     engine = start()
-    with patch.object(engine.tier._keys.weights, "begin_update", side_effect=RuntimeError("injected")):
+    with patch.object(engine.keys.weights, "begin_update", side_effect=RuntimeError("injected")):
         engine.update(1)
     assert engine.core.model_executor.collective_rpc.call_args.args[0] == "finish_weight_update"
     assert engine.run(LONG) == 0
@@ -265,9 +266,9 @@ def test_all_but_harmless_calls_end_the_sharing_until_the_next_sum(start: Start)
     engine.core._checkpoint_state, engine.core.pause_scheduler = CheckpointState.RUNNING, lambda **_: None
 
     def keeps_keys(function: Callable[..., object], *arguments: object, **options: object) -> bool:
-        before = engine.tier._keys.digest("request")
+        before = engine.keys.digest("request")
         function(*arguments, **options)
-        return engine.tier._keys.digest("request") == before
+        return engine.keys.digest("request") == before
 
     assert all(keeps_keys(call, it) for it in ("profile", "sleep", "wake_up", "report_memory", id))
     assert not any(keeps_keys(call, it) for it in ("apply_model", "add_lora", lambda _: None, partial(id), b"pickled"))

@@ -1,4 +1,7 @@
-"""vLLM's scheduler, connector, tiering manager and CPU tier drive the adapter. Only the GPU worker is replaced."""
+"""vLLM's scheduler, connector, tiering manager and CPU tier drive the tier. Only the GPU worker is replaced.
+
+`vllm_ranks_rig` builds on this for the connector.
+"""
 
 import json
 import os
@@ -29,10 +32,7 @@ from vllm.config import (
     SchedulerConfig,
     VllmConfig,
 )
-from vllm.distributed.kv_transfer.kv_connector.v1.offloading.common import (
-    OffloadingConnectorMetadata,
-    OffloadingWorkerMetadata,
-)
+from vllm.distributed.kv_transfer.kv_connector.v1.offloading.common import OffloadingWorkerMetadata
 from vllm.utils.hashing import sha256
 from vllm.v1 import kv_cache_interface
 from vllm.v1.core import kv_cache_planning, kv_cache_utils
@@ -45,7 +45,7 @@ from vllm.v1.structured_output import StructuredOutputManager
 
 from quarry_store import LocalCluster, Namespace
 from quarry_store._engines.vllm_compat import VLLM
-from quarry_store._engines.vllm_connector import Connector
+from quarry_store._engines.vllm_tiering import Connector
 from support import MIB, code_blocks, eventually, payload
 
 Layers = list[Any]
@@ -109,16 +109,18 @@ def new_executor(config: VllmConfig) -> Mock:
         model.weight.fill_(LOADED_WEIGHTS)
     workers = [SimpleNamespace(vllm_config=config, get_model=Mock(return_value=it)) for it in models]
 
-    def call(method: Any, *_: object) -> list[object]:
-        return [method(worker) if callable(method) else None for worker in workers]
+    def call(method: Any, _timeout: object = None, args: Sequence[object] = (), *_: object) -> list[object]:
+        return [method(worker, *args) if callable(method) else None for worker in workers]
 
-    return Mock(models=models, is_sleeping=False, collective_rpc=Mock(side_effect=call))
+    return Mock(models=models, workers=workers, is_sleeping=False, collective_rpc=Mock(side_effect=call))
 
 
-def construct(self: EngineCore, config: VllmConfig, cache: Any) -> None:
+def construct(self: EngineCore, config: VllmConfig, cache: Any, shake_hands: Callable[[EngineCore], None]) -> None:
     """Replaces the constructor, which would start workers. The adapter finds the core by the name `self`."""
     self.vllm_config, self.model_executor = config, new_executor(config)
-    self.scheduler = Scheduler(config, cache, StructuredOutputManager(config), BLOCK_TOKENS, BLOCK_TOKENS)
+    stats = {} if VLLM.is_before((0, 36)) else {"collect_stats": True}
+    self.scheduler = Scheduler(config, cache, StructuredOutputManager(config), BLOCK_TOKENS, BLOCK_TOKENS, **stats)
+    shake_hands(self)
 
 
 def new_core(
@@ -130,8 +132,9 @@ def new_core(
     *,
     stages: Sequence[int] = (),
     is_in_process: bool = False,
+    start_ranks: Callable[[EngineCore, list[Any]], None] = lambda *_: None,
 ) -> EngineCore:
-    """`stages` has the number of layers in each stage of a pipeline."""
+    """`stages` has the number of layers in each stage of a pipeline. `start_ranks` gets the caches of the workers."""
     config = VllmConfig(
         model_config=model,
         device_config=DeviceConfig("cpu"),
@@ -153,14 +156,16 @@ def new_core(
     groups = kv_cache_planning.get_global_kv_cache_groups(config, workers)
     plan = config, workers, [gpu_bytes] * len(workers), groups
     if VLLM.is_before((0, 36)):
-        cache = kv_cache_utils.generate_scheduler_kv_cache_config(kv_cache_planning.get_kv_cache_configs(*plan))
+        own_caches = kv_cache_planning.get_kv_cache_configs(*plan)
+        cache = kv_cache_utils.generate_scheduler_kv_cache_config(own_caches)
     else:
-        cache, _ = kv_cache_planning.plan_kv_cache(*plan)
-    cache.hash_block_size = cache.cache_hit_alignment_tokens = BLOCK_TOKENS
+        cache, own_caches = kv_cache_planning.plan_kv_cache(*plan)
+    for it in (cache, *own_caches):
+        it.hash_block_size = it.cache_hit_alignment_tokens = BLOCK_TOKENS
     config.cache_config.num_gpu_blocks = cache.num_blocks
     kv_cache_utils.init_none_hash(sha256)
     core = object.__new__(EngineCore if is_in_process else EngineCoreProc)
-    construct(core, config, cache)
+    construct(core, config, cache, lambda it: start_ranks(it, own_caches))
     return core
 
 
@@ -170,23 +175,40 @@ class Engine:
     def __init__(self, core: EngineCore) -> None:
         self.core = core
         scheduler = self.scheduler = core.scheduler
-        if scheduler.connector:
-            self.connector = scheduler.connector.connector_scheduler
-            self.manager = self.connector.manager
-            (self.tier,) = self.manager.secondary_tiers
         self.stored: list[bytes] = []
         self.cached_tokens: dict[str, int] = {}
+        if scheduler.connector:
+            self._attach()
+
+    def _attach(self) -> None:
+        self.connector = self.scheduler.connector.connector_scheduler
+        self.manager = self.connector.manager
+        (self.tier,) = self.manager.secondary_tiers
+
+    def close(self) -> None:
+        self.scheduler.shutdown()
+
+    @property
+    def keys(self) -> Any:
+        return self.tier._keys
+
+    def moved(self) -> tuple[int, int, int]:
+        """The chunks that were found, loaded and stored."""
+        stats = self.tier.client.stats()
+        return stats.lookups.succeeded, stats.loads.succeeded, stats.stores.succeeded
 
     def wait_for_files(self) -> None:
-        self.tier._keys.weights._files.result(60)
+        self.keys.weights._files.result(60)
 
-    def request(self, prompt: Iterable[int], reply_tokens: int = 1) -> Request:
+    def request(self, prompt: Iterable[int], reply_tokens: int = 1, **transfer: object) -> Request:
+        """`transfer` has its `kv_transfer_params`."""
         hasher = kv_cache_utils.get_request_block_hasher(BLOCK_TOKENS, sha256, 0)
-        sampling = SamplingParams(max_tokens=reply_tokens)
+        extra = {"kv_transfer_params": transfer} if transfer else None
+        sampling = SamplingParams(max_tokens=reply_tokens, extra_args=extra)
         return Request(uuid.uuid4().hex, list(prompt), sampling, None, block_hasher=hasher)
 
-    def add(self, prompt: Iterable[int] = PROMPT) -> str:
-        request = self.request(prompt)
+    def add(self, prompt: Iterable[int] = PROMPT, reply_tokens: int = 1, **transfer: object) -> str:
+        request = self.request(prompt, reply_tokens, **transfer)
         self.core.add_request(request)
         return request.request_id
 
@@ -196,13 +218,15 @@ class Engine:
         self.scheduler.update_from_output(plan, self.execute(plan))
         return not self.scheduler.has_requests()
 
-    def execute(self, plan: Any) -> ModelRunnerOutput:
+    def execute(self, plan: Any, until: float = 0.0) -> ModelRunnerOutput:
+        """The device is busy until the monotonic time `until`."""
         for new in plan.scheduled_new_reqs:
             self.cached_tokens.setdefault(new.req_id, new.num_computed_tokens)
         ids = list(plan.num_scheduled_tokens)
         requests = [self.scheduler.requests[it] for it in ids]
         tokens = [[] if it.num_computed_tokens < it.num_tokens else [0] for it in requests]
-        transfers = self._transfer(plan.kv_connector_metadata) if self.scheduler.connector else None
+        transfers = self._transfer(plan, until) if self.scheduler.connector else None
+        time.sleep(max(until - time.monotonic(), 0))
         return ModelRunnerOutput(req_ids=ids, sampled_token_ids=tokens, kv_connector_output=transfers)
 
     def step_and_wait(self) -> None:
@@ -236,7 +260,8 @@ class Engine:
         assert self.core.reset_prefix_cache(reset_connector=True)
         eventually(self.step)
 
-    def _transfer(self, jobs: OffloadingConnectorMetadata) -> KVConnectorOutput:
+    def _transfer(self, plan: Any, until: float) -> KVConnectorOutput:
+        jobs = plan.kv_connector_metadata
         for key, chunk in self._chunks(jobs.store_jobs):
             chunk[:] = np.frombuffer(payload(key, chunk.size), chunk.dtype)
             self.stored.append(key)
@@ -311,6 +336,21 @@ def start(folder: Path, cluster: LocalCluster, namespace: Namespace) -> Iterator
             return engine
 
         yield start
+
+
+def prompt(number: int, blocks: int) -> list[int]:
+    return [number, *range(blocks * BLOCK_TOKENS)]
+
+
+def serve(engine: Engine, prompts: Sequence[list[int]]) -> list[int]:
+    """Sends all prompts at once, and returns the cached blocks of each."""
+    requests = [engine.add(it) for it in prompts]
+    return [engine.finish(it) // BLOCK_TOKENS for it in requests]
+
+
+def step_until_running(engine: Engine, request: str) -> int:
+    eventually(lambda: engine.step() or request in engine.cached_tokens)
+    return engine.cached_tokens[request] // BLOCK_TOKENS
 
 
 def setting(section: str, name: str, value: object) -> Adjust:

@@ -1,8 +1,7 @@
-"""vLLM's tier in a server with a queue."""
+"""vLLM's tier in a server with a queue. `tools/test-engine` runs these tests."""
 
 import logging
 import time
-from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -17,7 +16,7 @@ from quarry_store import LocalCluster, Namespace
 from quarry_store._engines.vllm_search import HEAD_CHUNKS
 from quarry_store.errors import ConfigurationError
 from support import ROOT, eventually, frozen, nodes
-from vllm_rig import BLOCK_TOKENS, Engine, Start, attention, folder, start
+from vllm_rig import BLOCK_TOKENS, Engine, Start, attention, folder, prompt, serve, start, step_until_running
 
 __all__ = ["folder", "start"]
 
@@ -35,21 +34,6 @@ def small(start: Start) -> Start:
         return start(*cluster, **defaults | options)
 
     return small
-
-
-def prompt(number: int, chunks: int) -> list[int]:
-    return [number, *range(chunks * BLOCK_TOKENS)]
-
-
-def serve(engine: Engine, prompts: Sequence[list[int]]) -> list[int]:
-    """Sends all prompts at once, and returns the cached chunks of each."""
-    requests = [engine.add(it) for it in prompts]
-    return [engine.finish(it) // BLOCK_TOKENS for it in requests]
-
-
-def step_until_running(engine: Engine, request: str) -> int:
-    eventually(lambda: engine.step() or request in engine.cached_tokens)
-    return engine.cached_tokens[request] // BLOCK_TOKENS
 
 
 @pytest.mark.parametrize("layers", [SMALL, SMALL_HYBRID, SMALL_HYBRID[1:]], ids=["full", "hybrid", "window"])

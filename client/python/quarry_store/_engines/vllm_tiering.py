@@ -1,4 +1,4 @@
-"""The parts of vLLM's connector that the adapter uses beyond the interface of a tier.
+"""The parts of vLLM's connector that the tier uses beyond the interface of a tier.
 
 A tier sees one key at a time, and none that is on its way into the CPU tier. It could defer a request only by letting
 vLLM walk over all of its keys in every step. `Connector.intercept` therefore puts a decision in front of that walk.
@@ -6,20 +6,12 @@ vLLM walk over all of its keys in every step. `Connector.intercept` therefore pu
 
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, TypeAlias
 
 from .vllm_compat import VLLM, LookupResult, OffloadKey, ReqContext, RequestStatus
+from .vllm_search import Group
 
 Chunks: TypeAlias = Sequence[OffloadKey]
-
-
-class Group(NamedTuple):
-    """The chunks of a prompt in one group of layers."""
-
-    keys: Sequence[OffloadKey]
-    chunk_tokens: int
-    window_chunks: int | None
-    """How many chunks a hit needs before its end. None for full attention, which needs all."""
 
 
 class Prompt:
