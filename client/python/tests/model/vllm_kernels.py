@@ -80,10 +80,13 @@ def record_step(
     sampled: Tensor,
     sampled_counts: Tensor,
     _rejected: Tensor,
-    starts: Tensor,
+    starts: Tensor | None,
     tokens: Tensor,
     totals: Tensor,
 ) -> None:
+    """An earlier stage of a pipeline has no `starts`, because it has counted the step's tokens already."""
+    if starts is None:
+        starts = torch.zeros(len(rows) + 1, dtype=torch.int32)
     for index, (row, start, end) in enumerate(_spans(rows, starts)):
         computed[row] += end - start
         if sampled_counts[index]:

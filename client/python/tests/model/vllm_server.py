@@ -5,7 +5,7 @@ import re
 import shlex
 import socket
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager
 from dataclasses import dataclass
 from http import HTTPStatus
@@ -50,6 +50,10 @@ class Answer:
     prompt_tokens: int
     cached_tokens: int
     """The number of the prompt's tokens that the server did not compute."""
+    transfer: dict[str, Any] | None = None
+    """The reply's `kv_transfer_params`."""
+    tokens: list[int] | None = None
+    """The generated tokens, if the request has `return_token_ids`."""
 
     def distance(self, other: "Answer") -> float:
         """The largest difference between the log probabilities of the two answers."""
@@ -65,10 +69,16 @@ class Server:
         reply = json.loads(self.request("POST", "/v1/completions", body))
         [choice], usage = reply["choices"], reply["usage"]
         cached = (usage.get("prompt_tokens_details") or {}).get("cached_tokens", 0)
-        return Answer(choice["text"], choice["logprobs"]["token_logprobs"], usage["prompt_tokens"], cached)
+        extras = reply.get("kv_transfer_params"), choice.get("token_ids")
+        return Answer(choice["text"], choice["logprobs"]["token_logprobs"], usage["prompt_tokens"], cached, *extras)
+
+    def counted(self, name: str, label: str = "") -> float:
+        """Sums the series of one of the connector's counters that contain `label`."""
+        lines = self.request("GET", "/metrics").decode().splitlines()
+        return sum(float(it.split()[-1]) for it in lines if it.startswith(f"vllm:quarry_{name}_total") and label in it)
 
     def reset(self) -> None:
-        """Empties the server's own caches, which waits for its stores. vLLM refuses that while it holds blocks."""
+        """Empties the server's own caches. The tier waits for its stores. vLLM refuses that while it holds blocks."""
         eventually(lambda: json.loads(self.request("POST", "/reset_prefix_cache?reset_external=true"))["success"])
 
     def request(self, method: str, path: str, body: Mapping[str, object] | None = None) -> bytes:
@@ -82,15 +92,24 @@ class Server:
 
 @contextmanager
 def serve(
-    model: Path | str, transfer: Mapping[str, Any] | None, *flags: str, environment: Mapping[str, str] | None = None
+    model: Path | str,
+    transfer: Mapping[str, Any] | None,
+    *flags: str,
+    environment: Mapping[str, str] | None = None,
+    wrapper: Sequence[str] = (),
 ) -> Iterator[Server]:
-    """Starts a server with `transfer` as its `--kv-transfer-config`. Further flags override the usual ones."""
+    """Starts a server with `transfer` as its `--kv-transfer-config`. Further flags override the usual ones.
+
+    `wrapper` precedes the command. With `--headless`, it does not wait for the start, which needs the other nodes.
+    """
     port = free_port()
     launcher = Path(__file__).with_name("vllm_on_cpu.py")
-    command = [sys.executable, str(launcher), "serve", str(model), "--port", str(port), *FLAGS.split(), *flags]
+    command = [*wrapper, sys.executable, str(launcher), "serve", str(model), "--port", str(port)]
+    command += [*FLAGS.split(), *flags]
     if transfer:
         command += ["--kv-transfer-config", json.dumps(transfer)]
-    with running(command, {**ENVIRONMENT, **(environment or {})}, "Application startup complete") as log:
+    ready = "" if "--headless" in flags else "Application startup complete"
+    with running(command, {**ENVIRONMENT, **(environment or {})}, ready) as log:
         # An engine shares nothing while it hashes its files.
         eventually(lambda: "sharing begins" not in (text := log.read_text()) or "hashed the files" in text)
         yield Server(port, log)
