@@ -18,9 +18,8 @@ BLOCK_BYTES = 64 * 1024
 
 def connect() -> BlockClient:
     config = json.loads(sys.argv[sys.argv.index("--kv-transfer-config") + 1])
-    (tier,) = config["kv_connector_extra_config"]["secondary_tiers"]
     # The budget allows for unoptimised programs on a busy machine.
-    return BlockClient.from_config({**tier, "budget": 10}, others=["type", "module_path", "extra_wait"])
+    return BlockClient.from_config({**config["kv_connector_extra_config"], "budget": 10}, others=["extra_wait"])
 
 
 def prefill(tokens: list[str]) -> int:

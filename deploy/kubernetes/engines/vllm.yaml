@@ -34,26 +34,16 @@ spec:
             - Qwen/Qwen3-0.6B
             - --max-model-len=8192
             - --enable-prompt-tokens-details
-            # Gives vLLM time to free its CPU tier when it stops.
-            - --shutdown-timeout=10
             - --kv-transfer-config
             # So small a model may compute a prompt sooner than it loads it. extra_wait makes it take the hit anyway.
             - |
               {
-                "kv_connector": "OffloadingConnector",
+                "kv_connector": "QuarryConnector",
                 "kv_role": "kv_both",
                 "kv_connector_extra_config": {
-                  "spec_name": "TieringOffloadingSpec",
-                  "cpu_bytes_to_use": 4294967296,
-                  "blocks_per_chunk": 8,
-                  "secondary_tiers": [{
-                    "type": "QuarryTier",
-                    "module_path": "quarry_store.vllm",
-                    "cluster": "/etc/quarry/cluster.toml",
-                    "credentials": "/etc/quarry/client.pem",
-                    "namespace": "kv",
-                    "extra_wait": 2
-                  }]
+                  "cluster": "/etc/quarry/cluster.toml",
+                  "credentials": "/etc/quarry/client.pem",
+                  "extra_wait": 2
                 }
               }
           env:
@@ -69,5 +59,5 @@ spec:
             limits: { nvidia.com/gpu: "1" }
       volumes:
         - { name: quarry, secret: { secretName: quarry-client, defaultMode: 0440 } }
-        # vLLM's CPU tier lives here, so this must exceed cpu_bytes_to_use.
-        - { name: shm, emptyDir: { medium: Memory, sizeLimit: 6Gi } }
+        # vLLM's own processes talk through this.
+        - { name: shm, emptyDir: { medium: Memory, sizeLimit: 1Gi } }

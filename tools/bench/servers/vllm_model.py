@@ -1,7 +1,7 @@
-"""A scale model of a vLLM server with Qwen3-8B on one card of 80 GB, and the guide's CPU tier of 16 GiB.
+"""A scale model of a vLLM server with Qwen3-8B on one card of 80 GB, and the connector's pool or a CPU tier of 16 GiB.
 
-The scheduler, connector and tiers are vLLM's own, and hold as many tokens as in that server. A block has 4 KiB instead
-of 2.25 MiB. The GPU is a sleep, and a worker that checks every chunk which it is given.
+The scheduler, connectors and tiers are vLLM's own, and hold as many tokens as in that server. By default, a block has
+4 KiB instead of 2.25 MiB. The GPU is a sleep, and a worker that checks every chunk which it is given.
 """
 
 import gc
@@ -15,6 +15,7 @@ from typing import Any
 from vllm_rig import BLOCK_TOKENS, Engine, attention, documented_config, model_config, new_core
 
 BLOCK_BYTES = 4096
+HEADS = 8
 CPU_BLOCKS = 7281
 GPU_BLOCKS = 24000
 STEP_TOKENS = 8192
@@ -23,7 +24,8 @@ STEP_SECONDS = 0.01
 IDLE_SECONDS = 0.001
 TOKENS_PER_SECOND = 30000
 REPLY_TOKENS = 8
-PROMPT_TOKENS_MAX = 1 << 17
+MODEL_TOKENS = 1 << 18
+PROMPT_TOKENS_MAX = MODEL_TOKENS - BLOCK_TOKENS
 STALL_SECONDS = 600
 
 
@@ -37,29 +39,39 @@ class Log:
 
 
 class Server:
-    """`tier` is a secondary tier's JSON, or None for a server without the connector."""
+    """`store` has the connector's settings, or with a "type" a secondary tier's JSON. None stands for no store."""
 
-    def __init__(self, model: Path, tier: dict[str, object] | None, blocks_per_chunk: int) -> None:
+    def __init__(
+        self, model: Path, store: dict[str, object] | None, blocks_per_chunk: int, block_bytes: int = BLOCK_BYTES
+    ) -> None:
         def adjust(config: Any) -> None:
             config.scheduler_config.max_num_batched_tokens = STEP_TOKENS
             config.scheduler_config.max_num_scheduled_tokens = STEP_TOKENS
             config.scheduler_config.max_num_seqs = 1024
 
-        transfer = None
-        if tier:
-            sizes: dict[str, object] = {
-                "cpu_bytes_to_use": CPU_BLOCKS * BLOCK_BYTES,
-                "blocks_per_chunk": blocks_per_chunk,
-            }
-            transfer = documented_config(0, {}, sizes | {"secondary_tiers": [tier]})
-        config = model_config(model, max_model_len=PROMPT_TOKENS_MAX + BLOCK_TOKENS)
-        layers = [attention(heads=1, head_size=64)]
-        self.engine = Engine(new_core(config, layers, transfer, adjust, GPU_BLOCKS * BLOCK_BYTES))
+        config = model_config(model, max_model_len=MODEL_TOKENS)
+        layers = [attention(heads=HEADS, head_size=block_bytes // (BLOCK_TOKENS * HEADS * 4))]
+        gpu_bytes = GPU_BLOCKS * block_bytes
+        sizes: dict[str, object] = {"blocks_per_chunk": blocks_per_chunk}
+        self.engine: Engine
+        if store is None or "type" in store:
+            sizes |= {"cpu_bytes_to_use": CPU_BLOCKS * block_bytes, "secondary_tiers": [store]}
+            transfer = documented_config(0, {}, sizes) if store else None
+            self.engine = Engine(new_core(config, layers, transfer, adjust, gpu_bytes))
+        else:
+            # vLLM 0.34 and 0.35 cannot import this.
+            import vllm_ranks_rig
+
+            # This is the default, without its minimum of 1 GiB.
+            sizes["pool_bytes"] = 4 * (STEP_TOKENS // BLOCK_TOKENS + blocks_per_chunk) * block_bytes
+            transfer = vllm_ranks_rig.documented_config(store | sizes)
+            # A copy waits for the running step, and then takes a small part of one.
+            self.engine = vllm_ranks_rig.Ranks(config, layers, transfer, adjust, gpu_bytes, lag=0)
         # vLLM does the same after its start.
         gc.freeze()
 
     def close(self) -> None:
-        self.engine.scheduler.shutdown()
+        self.engine.close()
         gc.unfreeze()
 
     def serve(self, prompts: Sequence[Sequence[int]], users: int, log: Log) -> None:
@@ -90,8 +102,7 @@ class Server:
 
         tokens = plan.total_num_scheduled_tokens
         done_at = time.monotonic() + (STEP_SECONDS + tokens / TOKENS_PER_SECOND if tokens else IDLE_SECONDS)
-        output = self.engine.execute(plan)
-        time.sleep(max(done_at - time.monotonic(), 0))
+        output = self.engine.execute(plan, done_at)
 
         began = time.thread_time()
         self.engine.scheduler.update_from_output(plan, output)

@@ -7,6 +7,7 @@ checks the stamps of every hit. As on a GPU, a copy happens some time after its 
 import copy
 import ctypes
 import pickle
+import shlex
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Iterator, Sequence
@@ -35,7 +36,7 @@ from vllm.v1.worker.utils import allocate_kv_cache
 
 from quarry_store import LocalCluster, Namespace
 from quarry_store.vllm_connector import QuarryConnector
-from support import eventually
+from support import code_blocks, eventually
 from vllm_rig import model_config, new_core
 
 # vLLM polls a worker during a step while a load is running.
@@ -308,7 +309,9 @@ class Ranks(Engine):
 
 
 def documented_config(settings: dict[str, object]) -> KVTransferConfig:
-    config = TypeAdapter(KVTransferConfig).validate_json('{"kv_connector":"QuarryConnector","kv_role":"kv_both"}')
+    *_, option, text = shlex.split(code_blocks("docs/use/engines/vllm.md", "sh")[0])
+    assert option == "--kv-transfer-config"
+    config = TypeAdapter(KVTransferConfig).validate_json(text)
     config.kv_connector_extra_config.update(settings)
     return config
 

@@ -93,7 +93,7 @@ class EmptyForCausalLM(torch.nn.Module):
 
 
 def documented_config(cpu_chunks: int, settings: dict[str, object], connector: dict[str, object]) -> KVTransferConfig:
-    *_, option, text = shlex.split(code_blocks("docs/use/engines/vllm.md", "sh")[0])
+    *_, option, text = shlex.split(code_blocks("docs/use/engines/vllm-tier.md", "sh")[0])
     assert option == "--kv-transfer-config"
     config = TypeAdapter(KVTransferConfig).validate_json(text)
     sizes = {"cpu_bytes_to_use": cpu_chunks * CHUNK_BYTES, "blocks_per_chunk": CHUNK_TOKENS // BLOCK_TOKENS}

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import quarry_store
-from vllm_server import Answer, Server, documented_transfer, serve
+from vllm_server import CONNECTOR_GUIDE, Answer, Server, documented_transfer, serve
 from weights import MODEL, download
 
 PROMPT = " ".join(f"Crate {n} of stone weighs {n * 37 % 101} tons." for n in range(40)) + " Crate 7 of stone weighs"
@@ -17,13 +17,15 @@ PROMPT = " ".join(f"Crate {n} of stone weighs {n * 37 % 101} tons." for n in ran
 @contextmanager
 def start(name: str, model: Path, cluster: Path) -> Iterator[Server]:
     print(f"Starting the {name} server, which takes a minute or more.", file=sys.stderr)
-    with serve(model, documented_transfer(cluster)) as server:
+    # A busy CPU can hold up a job for longer than the default budget.
+    settings = {"kv_connector_extra_config": {"cluster": str(cluster), "budget": 20}}
+    with serve(model, documented_transfer(cluster, CONNECTOR_GUIDE) | settings) as server:
         yield server
 
 
-def ask(name: str, server: Server) -> Answer:
+def ask(name: str, server: Server, transfer: object) -> Answer:
     began = time.monotonic()
-    answer = server.ask(PROMPT)
+    answer = server.ask(PROMPT, kv_transfer_params=transfer)
     print(
         f"{name} server: {answer.cached_tokens} of {answer.prompt_tokens} prompt tokens from Quarry, "
         f"answered {answer.text!r} in {time.monotonic() - began:.1f} s",
@@ -41,10 +43,9 @@ def main() -> None:
         with cluster.connect() as client:
             client.create_namespace("kv", copies=1)
         with start("first", model, cluster.file) as first, start("second", model, cluster.file) as second:
-            cold = ask("first", first)
-            # This waits until the prompt is stored.
-            first.reset()
-            warm = ask("second", second)
+            # The first reply precedes its stores, and tells the second server to wait for them.
+            cold = ask("first", first, {"do_remote_decode": True})
+            warm = ask("second", second, cold.transfer)
     if not warm.cached_tokens or warm.text != cold.text:
         raise SystemExit("The second server did not reuse the prompt, or gave another answer.")
     print(

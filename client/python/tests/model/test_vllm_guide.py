@@ -1,4 +1,4 @@
-"""Real servers run the command of vLLM's guide. Equal weights hit, and others give the answer of a cold run.
+"""Real servers run the command of the tier's page. Equal weights hit, and others give the answer of a cold run.
 
 The twin of a model gives the same answers, but fails with the original's KV.
 """

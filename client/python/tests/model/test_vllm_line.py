@@ -16,7 +16,7 @@ from quarry_store import LocalCluster
 from quarry_store._engines.releases import parse_release
 from support import eventually, frozen, nodes
 from vllm_models import write_even_heads, write_recurrent, write_sliding_window
-from vllm_server import BLOCK_TOKENS, HOST, Answer, Server, free_port, serve
+from vllm_server import BLOCK_TOKENS, CONNECTOR_GUIDE, HOST, Answer, Server, documented_transfer, free_port, serve
 from weights import download, write_twin
 
 pytestmark = [
@@ -24,7 +24,7 @@ pytestmark = [
     pytest.mark.skipif((parse_release(vllm.__version__) or (1,)) < (0, 36), reason="the connector needs vLLM 0.36"),
 ]
 
-LINE = {"kv_connector": "QuarryConnector", "kv_role": "kv_both"}
+LINE = documented_transfer(Path(), CONNECTOR_GUIDE)
 CHUNK_TOKENS = 128
 # A cold run adds up the same products in another order.
 ROUNDING = 1e-3
@@ -218,12 +218,7 @@ def test_a_pipeline_reuses_its_prompts(cluster: LocalCluster, model: Path) -> No
 def test_quarry_serves_beside_another_connector(
     cluster: LocalCluster, model: Path, one: Server, tmp_path: Path
 ) -> None:
-    transfer: dict[str, Any] = {
-        "kv_connector": "MultiConnector",
-        "kv_role": "kv_both",
-        "kv_load_failure_policy": "recompute",
-        "kv_connector_extra_config": {"connectors": [{"kv_connector": "NixlConnector", "kv_role": "kv_both"}, LINE]},
-    }
+    transfer = documented_transfer(cluster.file, "docs/use/engines/vllm-deployments.md")
     # NIXL needs a GPU. vLLM's example connector, which writes files, takes its place.
     other = transfer["kv_connector_extra_config"]["connectors"][0]
     other.update(kv_connector="ExampleConnector", kv_connector_extra_config={"shared_storage_path": str(tmp_path)})

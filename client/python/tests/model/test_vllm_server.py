@@ -1,4 +1,4 @@
-"""Real `vllm serve` processes share a model's KV through Quarry. `tools/test-python --model` runs these tests."""
+"""Real `vllm serve` processes share a model's KV through the tier. `tools/test-python --model` runs these tests."""
 
 import json
 from collections.abc import Iterator
@@ -15,7 +15,6 @@ from weights import MODEL, download
 
 pytestmark = pytest.mark.timeout(3600)
 
-RECIPES = "docs/use/engines/vllm-deployments.md"
 # A cold run adds up the same products in another order.
 ROUNDING = 1e-3
 
@@ -105,10 +104,13 @@ def test_a_server_with_other_rope_settings_takes_no_foreign_kv(
 def test_quarry_serves_beside_another_connector(
     cluster: LocalCluster, model: Path, first: Server, tmp_path: Path
 ) -> None:
-    transfer = documented_transfer(cluster.file, RECIPES)
-    # NIXL needs a GPU. vLLM's example connector, which writes files, takes its place.
-    other = transfer["kv_connector_extra_config"]["connectors"][0]
-    other.update(kv_connector="ExampleConnector", kv_connector_extra_config={"shared_storage_path": str(tmp_path)})
+    other = {"kv_connector": "ExampleConnector", "kv_connector_extra_config": {"shared_storage_path": str(tmp_path)}}
+    connectors = [other | {"kv_role": "kv_both"}, documented_transfer(cluster.file)]
+    transfer = {
+        "kv_connector": "MultiConnector",
+        "kv_role": "kv_both",
+        "kv_connector_extra_config": {"connectors": connectors},
+    }
     with serve(model, transfer) as server:
         cold = store(first, prompt("basalt"))
         assert_reused(server.ask(prompt("basalt")), cold)

@@ -16,7 +16,8 @@ from typing import Any
 from server_process import running
 from support import code_blocks, eventually
 
-GUIDE = "docs/use/engines/vllm.md"
+GUIDE = "docs/use/engines/vllm-tier.md"
+CONNECTOR_GUIDE = "docs/use/engines/vllm.md"
 HOST = "127.0.0.1"
 TIMEOUT = 600
 BLOCK_TOKENS = 32
@@ -118,7 +119,7 @@ def serve(
 def serve_as_documented(
     cluster: Path, model: Path | str, *flags: str, environment: Mapping[str, str] | None = None
 ) -> AbstractContextManager[Server]:
-    """Runs the guide's command with another model, the flags for the CPU, and less memory than 16 GiB."""
+    """Runs the tier's command with another model, the flags for the CPU, and less memory than 16 GiB."""
     command = re.sub(r'("cpu_bytes_to_use": )\d+', r"\g<1>150000000", code_blocks(GUIDE, "sh")[0])
     _, _, _, *documented = shlex.split(command)
     return serve(model, None, *documented, *flags, environment={"QUARRY_CLUSTER": str(cluster), **(environment or {})})
