@@ -18,6 +18,8 @@ const WINDOW_MS: u64 = 2000;
 const GRACE: Duration = Duration::from_millis(WINDOW_MS);
 /// A rival does not count as slow during this time.
 const NEW_FOR: Duration = Duration::from_secs(5);
+/// A namespace that was held this recently holds no other, or both would sink to one connection.
+const HELD_FOR: Duration = Duration::from_secs(1);
 /// A namespace that has neither asked nor moved bytes for this long is forgotten.
 const IDLE_MAX: Duration = Duration::from_secs(5);
 /// A namespace keeps as many connections as still get this multiple of the rate of a rival's.
@@ -26,8 +28,10 @@ const SLOWER_FACTOR: f64 = 4.0;
 const BUSY_PERCENT: u64 = 80;
 /// A few pages that end together change the total by this much.
 const NOISE_BYTES_PER_SECOND: u64 = 8 << 20;
+/// Pages that share a sync end together, so a shorter dip means nothing.
+const UNUSED_MIN: Duration = Duration::from_secs(2);
 /// How long no one is held after that.
-const PAUSE: Duration = Duration::from_secs(10);
+const PAUSE: Duration = Duration::from_secs(20);
 
 /// The rates of the namespaces at one bottleneck.
 #[derive(Default, Debug)]
@@ -36,6 +40,9 @@ pub struct Shares {
     total: Rate<WINDOW_MS>,
     /// The highest total since a namespace last began, or since the last pause.
     peak: u64,
+    /// When the total was last near the peak.
+    busy_at: Option<Instant>,
+    has_unused_capacity: bool,
     paused_until: Option<Instant>,
 }
 
@@ -44,6 +51,7 @@ struct Share {
     rate: Rate<WINDOW_MS>,
     began: Instant,
     active_at: Instant,
+    held_at: Option<Instant>,
 }
 
 impl Shares {
@@ -51,7 +59,12 @@ impl Shares {
     pub fn record(&mut self, now: Instant, namespace: NamespaceId, bytes: u64, took: Duration) {
         self.enter(now, namespace).rate.add_transfer(bytes, took, now);
         self.total.add_transfer(bytes, took, now);
-        self.peak = self.peak.max(self.total.per_second(now));
+        let total = self.total.per_second(now);
+        self.peak = self.peak.max(total);
+        if total + NOISE_BYTES_PER_SECOND >= self.peak / 100 * BUSY_PERCENT {
+            self.busy_at = Some(now);
+        }
+        self.has_unused_capacity = self.busy_at.is_some_and(|at| now - at >= UNUSED_MIN);
     }
 
     /// The most connections that `namespace` may use now. `connections` counts those that a namespace does use.
@@ -65,7 +78,8 @@ impl Shares {
         if now - began < GRACE || self.paused_until.is_some_and(|until| now < until) {
             return usize::MAX;
         }
-        let rivals = self.namespaces.iter().filter(|(other, _)| **other != namespace);
+        let is_free = |share: &Share| share.held_at.is_none_or(|at| now - at >= HELD_FOR);
+        let rivals = self.namespaces.iter().filter(|(other, share)| **other != namespace && is_free(share));
         let limits = rivals.map(|(other, rival)| {
             let lead = (rate.per_second(now) + 1) as f64 / (rival.rate.per_second(now) + 1) as f64;
             let rival_connections = connections(*other);
@@ -75,12 +89,16 @@ impl Shares {
         });
         let Some(limit) = limits.min() else { return usize::MAX };
 
-        let total = self.total.per_second(now);
-        if total + NOISE_BYTES_PER_SECOND < self.peak / 100 * BUSY_PERCENT && connections(namespace) >= limit {
-            self.peak = total;
+        if connections(namespace) < limit {
+            return limit;
+        }
+        if self.has_unused_capacity {
+            self.peak = self.total.per_second(now);
+            self.has_unused_capacity = false;
             self.paused_until = Some(now + PAUSE);
             return usize::MAX;
         }
+        self.enter(now, namespace).held_at = Some(now);
         limit
     }
 
@@ -95,7 +113,7 @@ impl Shares {
         if !self.namespaces.contains_key(&namespace) {
             self.peak = self.total.per_second(now);
         }
-        let new = Share { rate: Rate::default(), began: now, active_at: now };
+        let new = Share { rate: Rate::default(), began: now, active_at: now, held_at: None };
         let share = self.namespaces.entry(namespace).or_insert(new);
         share.active_at = now;
         share
@@ -151,6 +169,14 @@ mod tests {
             beside_slow >= 950 && both_slow >= 540 && slow_beside_fast >= 100,
             "{beside_slow}, {both_slow}, {slow_beside_fast}"
         );
+    }
+
+    #[test]
+    fn two_namespaces_never_hold_each_other() {
+        let (mut shares, start) = (Shares::default(), start());
+        let limits = [(start, MANY), (start, ONE), (start + GRACE, MANY), (start + GRACE, ONE)]
+            .map(|(now, namespace)| shares.connections_max(now, namespace, |_| 4));
+        assert_eq!(limits[2..], [4, usize::MAX]);
     }
 
     #[test]
