@@ -287,13 +287,3 @@ fn a_queue_before_stuck_disks_shows_no_progress() {
         assert!(began.elapsed() < TIMEOUT + POLL);
     });
 }
-
-#[test]
-#[ignore = "temporary control of helper T, not to be committed"]
-fn control_with_one_line() {
-    simulate(1, async {
-        let slow = Job { link: Some(Rc::new(Link { mib_per_second: 10, turn: Mutex::default() })), ..JOB };
-        eprintln!("{:?}", Cluster::start(&[100; 3], 1).save_beside(8, 16, (&slow, 24, 4)).await);
-        eprintln!("{:?}", Cluster::start(&[25; 3], 1).save_beside(4, 32, (&JOB, 128, 4)).await);
-    });
-}
