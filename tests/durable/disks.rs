@@ -122,6 +122,25 @@ async fn a_slow_disk_is_passed_over_and_its_copy_joins_later() {
     wait_until_replicated(&cluster).await;
 }
 
+#[tokio::test]
+async fn health_names_a_disk_only_while_it_is_slower_than_the_others() {
+    const SLOW_SYNCS: &str = "fdatasync:delay_enter=300ms";
+    let cluster = Setup::without_deaths().start().await;
+    let (_client, values) = durable(&cluster, 2).await;
+    let named = async || {
+        let health = cluster.raft_admin(&["health"]).await.stdout;
+        [101, 102].map(|node| health.contains(&format!("the journal of data node {node} is slow")))
+    };
+    let _first = inject(&cluster, SLOW_SYNCS).await;
+    put_all(&values, 0..1, 1 << 20).await;
+    soon("health names the first disk", async || (named().await == [true, false]).then_some(())).await;
+
+    let arguments = ["-e", "trace=fdatasync", "-e", &format!("inject={SLOW_SYNCS}")];
+    let _second = Strace::attach(cluster.pid(SECOND).unwrap(), &cluster.dir().join("second"), &arguments).await;
+    put_all(&values, 1..2, 1 << 20).await;
+    soon("probes show that the disks are equal", async || (named().await == [false, false]).then_some(())).await;
+}
+
 /// Changes one byte of a value's payload in a node's journal.
 fn damage(cluster: &TestCluster, node: Member, number: u64) {
     let start = pattern(number, 32);

@@ -2,7 +2,7 @@
 
 use super::reporter::Reporter;
 use crate::{
-    journal::{Health, Journal, JournalError},
+    journal::{Health, Journal, JournalError, Pace},
     metrics::Meters,
 };
 use quarry_proto::v1::{self, journal_status::State};
@@ -24,6 +24,8 @@ pub(crate) fn status(journal: &Journal) -> v1::JournalStatus {
         Health::Slow => (State::Slow, String::new()),
         Health::Failed(fault) => (State::Failed, fault),
     };
+    let pace = journal.pace();
+    let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
     v1::JournalStatus {
         state: state.into(),
         fault,
@@ -36,6 +38,15 @@ pub(crate) fn status(journal: &Journal) -> v1::JournalStatus {
         written_bytes: status.written_bytes,
         cleaned_bytes: status.cleaned_bytes,
         is_volatile: journal.is_volatile,
+        pace: Some(v1::JournalPace { small_write_us: micros(pace.small_write), mib_us: micros(pace.per_mib) }),
+    }
+}
+
+/// Passes the usual pace of the cluster's disks from a heartbeat's reply to the journal.
+pub(crate) fn record_reply(journal: &Journal, reply: &v1::HeartbeatReply) {
+    if let Some(usual) = reply.usual_pace {
+        let small_write = Duration::from_micros(usual.small_write_us);
+        journal.set_usual_pace(Pace { small_write, per_mib: Duration::from_micros(usual.mib_us) });
     }
 }
 

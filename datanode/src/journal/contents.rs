@@ -26,7 +26,7 @@ use tracing::error;
 pub enum Health {
     /// It does.
     Writable,
-    /// It does, but recent syncs were slow or one is stuck.
+    /// It does, but its disk is far slower than those of other nodes, or a sync is stuck.
     Slow,
     /// It does not, for the given reason.
     Failed(String),
@@ -213,7 +213,10 @@ impl Contents {
             let file = Kind::Segment.file(entry.at.segment);
             match read_range_mut(&*self.disk, &self.pool, &file, entry.at.offset..entry.payload_end()) {
                 Ok(mut range) => match self.verify(&entry, range.bytes_mut()) {
-                    Some(payload) => return Ok(Some((entry.page.content, range.freeze().slice(payload)))),
+                    Some(payload) => {
+                        self.state.lock().latency.record_read(entry.bytes());
+                        return Ok(Some((entry.page.content, range.freeze().slice(payload))));
+                    }
                     None if is_repeat => self.mark_damaged(entry)?,
                     None => {}
                 },

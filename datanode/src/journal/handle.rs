@@ -3,7 +3,7 @@
 use super::{
     config::JournalConfig,
     contents::{Contents, Scrubbed, Status},
-    disk::{Disk, folder::Folder},
+    disk::{Disk, folder::Folder, latency::Pace},
     error::{JournalError, Result},
     format::batch::Batch,
     located::Located,
@@ -190,6 +190,16 @@ impl Journal {
     /// See [`Contents::is_hung`].
     pub(crate) fn is_hung(&self) -> bool {
         self.contents.is_hung()
+    }
+
+    /// How long the recent writes took.
+    pub(crate) fn pace(&self) -> Pace {
+        self.contents.state.lock().latency.pace()
+    }
+
+    /// Sets the pace of the cluster's disks, against which this one is judged.
+    pub(crate) fn set_usual_pace(&self, usual: Pace) {
+        self.contents.state.lock().latency.set_usual_pace(usual);
     }
 
     /// See [`Contents::usage`].

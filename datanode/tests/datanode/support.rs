@@ -504,6 +504,7 @@ impl Registry for FakeMetaService {
             report_to: if state.orders.is_empty() { Vec::new() } else { vec![1] },
             spilled: Vec::new(),
             disk_usage: None,
+            usual_pace: None,
             withholds_keys: !state.is_upgrading,
         }))
     }

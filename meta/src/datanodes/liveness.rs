@@ -10,6 +10,7 @@ use crate::{
         disks::MissingDisks,
         duplicates::Duplicates,
         judge::{Findings, Silences},
+        pace::UsualPace,
         paths::PathReports,
         refused_starts::RefusedStarts,
     },
@@ -68,6 +69,7 @@ pub(crate) struct NodeLiveness {
     /// The nodes with a registration in flight.
     registering: Mutex<BTreeSet<NodeId>>,
     journals: Mutex<BTreeMap<NodeId, JournalReport>>,
+    usual_pace: UsualPace,
     pub(crate) paths: PathReports,
     pub(crate) client_reports: ClientReports,
     pub(crate) cache_disks: CacheDisks,
@@ -99,6 +101,7 @@ impl NodeLiveness {
             heard,
             registering,
             journals,
+            usual_pace: UsualPace::default(),
             paths,
             client_reports: ClientReports::new(now),
             cache_disks,
@@ -172,6 +175,16 @@ impl NodeLiveness {
             JournalReport::Status(status) => Some(status),
             JournalReport::Pending => None,
         }
+    }
+
+    /// The median pace of the journals that can receive pages.
+    pub(crate) fn usual_pace(&self, now: Instant) -> v1::JournalPace {
+        self.usual_pace.get(now, || {
+            let pace_of = |(node, report): (&NodeId, &JournalReport)| Some((*node, report.writable()?.pace?));
+            let paces: Vec<_> = self.journals.lock().iter().filter_map(pace_of).collect();
+            let silent = self.avoided(paces.iter().map(|(node, _)| *node), now);
+            paces.into_iter().filter(|(node, _)| !silent.contains(node)).map(|(_, pace)| pace).collect()
+        })
     }
 
     /// The time since the last heartbeat of `node`, or since startup if there was none.
@@ -253,6 +266,21 @@ mod tests {
         assert_eq!(liveness.silence_of(node, start + SILENCE).silent_ms, 0);
         drop(registering);
         assert_eq!(liveness.silence_of(node, start + SILENCE).silent_ms, 10_000, "a refused one is no heartbeat");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn silent_nodes_do_not_set_the_usual_pace() {
+        let start = Instant::now();
+        let liveness = NodeLiveness::new(SILENCE, start);
+        for (node, mib_us, heard_at) in
+            [(1, 5, start), (2, 5, start), (3, 900, start + SILENCE), (4, 950, start + SILENCE)]
+        {
+            let pace = Some(v1::JournalPace { small_write_us: 0, mib_us });
+            let status = v1::JournalStatus { state: State::Writable.into(), pace, ..Default::default() };
+            liveness.record_heartbeat(NodeId(node), heard_at);
+            liveness.record_journal(NodeId(node), Some(status));
+        }
+        assert_eq!([start, start + SILENCE].map(|now| liveness.usual_pace(now).mib_us), [5, 900]);
     }
 
     #[tokio::test(start_paused = true)]

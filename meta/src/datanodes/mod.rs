@@ -3,6 +3,7 @@
 //! | module | responsibility |
 //! | --- | --- |
 //! | `liveness` | the times of heartbeats, and the journals' status |
+//! | `pace` | the usual pace of the journals, against which each data node judges its disk |
 //! | `judge` | deciding which data nodes are dead, and whether this node is deaf (*No needless death*) |
 //! | `detector` | asking the other meta nodes, and acting on those decisions |
 //! | `paths` | reports of failed paths, and holders that must not be paired |
@@ -23,6 +24,7 @@ pub(crate) mod duplicates;
 pub(crate) mod holders;
 pub(crate) mod judge;
 pub(crate) mod liveness;
+mod pace;
 pub(crate) mod paths;
 pub(crate) mod purge;
 pub(crate) mod refused_starts;

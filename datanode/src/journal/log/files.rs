@@ -282,6 +282,18 @@ impl Files {
         Ok(wiped)
     }
 
+    /// The size of the largest spare.
+    pub(crate) fn best_spare_bytes(&self) -> u64 {
+        self.listing.spares.last().map_or(0, |spare| spare.bytes)
+    }
+
+    /// Writes and syncs `blocks` at the start of the largest spare. They must hold no plain record.
+    pub(crate) fn overwrite_best_spare(&mut self, blocks: &[u8]) -> Result<()> {
+        let file = self.listing.spares.last().expect("the blocks fit in a spare").file();
+        let synced = self.disk.write(&file, 0, &[blocks]).and_then(|()| self.disk.sync(&file));
+        synced.map_err(|error| self.allocation_error(&file, blocks.len() as u64, error))
+    }
+
     /// Returns the unused end of a segment to the file system.
     pub(crate) fn trim(&mut self, segment: u64, bytes: u64) -> Result<()> {
         if self.listing.segments.get(&segment).is_some_and(|length| *length > bytes) {

@@ -3,6 +3,7 @@
 //! - `operations` defines `Log`, and `writer` drives it from a thread.
 //! - `head` appends to the newest segment, `files` manages the files, and `space` computes the room for them.
 //! - `clean` frees segments, and `rewrite` brings them under the current data key.
+//! - `probe` measures a slow disk.
 //! - `evidence` encrypts the damaged files that the journal keeps.
 
 mod clean;
@@ -10,6 +11,7 @@ pub(crate) mod evidence;
 pub(crate) mod files;
 pub(crate) mod head;
 mod operations;
+mod probe;
 mod rewrite;
 pub(crate) mod space;
 pub(crate) mod writer;

@@ -223,8 +223,8 @@ impl Log {
         cleaned
     }
 
-    /// Does the work that is due about once a second: adapts to the file system's free space, frees idle buffers, and
-    /// records that the last group was synced, so that damage in it cannot pass for a torn tail.
+    /// Does the work that is due about once a second: adapts to the file system's free space, frees idle buffers,
+    /// records that the last group was synced, so that damage in it cannot pass for a torn tail, and probes a slow disk.
     ///
     /// # Errors
     /// As [`Self::forget`].
@@ -243,7 +243,7 @@ impl Log {
                 packer.add_record(Record::SyncProof);
                 log.needs_sync_proof = !had_space(log.write(packer, Reserve::Keep))?;
             }
-            Ok(())
+            log.probe()
         })
     }
 

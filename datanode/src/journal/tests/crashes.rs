@@ -5,7 +5,7 @@ use crate::journal::{
     disk::{buffer::size, sim::Random},
     *,
 };
-use std::{collections::BTreeSet, io::ErrorKind, time::Duration};
+use std::{collections::BTreeSet, io::ErrorKind};
 
 /// A random workload, and the pages that its acknowledgements require and allow.
 #[derive(Default)]
@@ -129,16 +129,4 @@ fn replay_keeps_records_that_follow_the_checkpoint_in_its_own_segment() {
     rig.put([2], 10);
     rig.forget([0]);
     assert_eq!(rig.restarted().held(), set([1, 2]));
-}
-
-#[test]
-fn syncs_of_50_ms_make_the_journal_slow_until_the_verdict_expires() {
-    let mut rig = Rig::new();
-    rig.disk.set_sync_time(Duration::from_millis(50));
-    rig.put([0], 10);
-    assert_eq!(rig.status().health, Health::Writable);
-    rig.put([1], 10);
-    assert_eq!(rig.status().health, Health::Slow);
-    rig.disk.advance(Duration::from_secs(10));
-    assert_eq!(rig.status().health, Health::Writable);
 }

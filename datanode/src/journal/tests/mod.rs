@@ -6,4 +6,5 @@ mod encryption;
 mod folder;
 mod rewriting;
 mod rig;
+mod slowness;
 mod space;

@@ -25,8 +25,8 @@ pub(super) fn journals(
             // The file system may leave a journal less than its configured capacity.
             size_bytes: status.live_bytes.saturating_add(status.free_bytes).saturating_add(status.reserved_bytes),
             listed_bytes: listed.sum(),
-            // A slow journal counts as full, so that it receives no pages.
-            free_bytes: if status.state() == State::Slow { 0 } else { status.free_bytes },
+            free_bytes: status.free_bytes,
+            is_slow: status.state() == State::Slow,
         };
         Some((node, journal))
     };

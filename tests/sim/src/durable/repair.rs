@@ -62,7 +62,7 @@ pub(super) async fn run(cluster: Rc<Cluster>, shard: ShardId) {
 /// Plans with random journal use while faults last, because safety must not depend on it.
 fn plan_moves(cluster: &Cluster, state: &Shard) -> Vec<PlannedRepair> {
     const SIZE: u64 = 1 << 20;
-    let journal = || JournalUse { size_bytes: SIZE, listed_bytes: sim::roll(SIZE), free_bytes: SIZE };
+    let journal = || JournalUse { size_bytes: SIZE, listed_bytes: sim::roll(SIZE), free_bytes: SIZE, is_slow: false };
     let journals = cluster.nodes().filter(|node| node.is_flaky.get()).map(|node| (node.id, journal())).collect();
     state.plan_page_moves(&BalanceLimits { journals, bytes_max: SIZE, pages_max: 2 })
 }

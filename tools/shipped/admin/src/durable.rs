@@ -124,11 +124,12 @@ fn separation_advice(shards: &[DurableShard<'_>], nodes: &[v1::DataNodeStatus]) 
         return "wait for repair".to_owned();
     }
     let obstacles = journals(nodes).filter_map(|(node, it)| {
-        let obstacle = match it.state() {
-            _ if it.is_volatile => "volatile",
-            State::Slow => "slow",
-            _ if is_nearly_full(it) => "full",
-            _ => return None,
+        let obstacle = if it.is_volatile {
+            "volatile"
+        } else if is_nearly_full(it) {
+            "full"
+        } else {
+            return None;
         };
         Some(format!("; the journal of data node {node} is {obstacle}"))
     });
@@ -160,7 +161,7 @@ pub fn warnings(nodes: &[v1::DataNodeStatus]) -> Vec<String> {
     for (node, it) in journals(nodes) {
         let journal = format!("the journal of data node {node}");
         if it.state() == State::Slow {
-            warnings.push(format!("{journal} is slow: move other workloads off its disk"));
+            warnings.push(format!("{journal} is slow: check its disk, and move other workloads off it"));
         }
         if it.is_volatile {
             warnings.push(format!(

@@ -52,6 +52,8 @@ pub struct JournalUse {
     pub listed_bytes: u64,
     /// The bytes that it accepts now.
     pub free_bytes: u64,
+    /// A slow journal receives only the copies that no other can separate as well.
+    pub is_slow: bool,
 }
 
 impl JournalUse {
@@ -72,6 +74,7 @@ impl JournalUse {
         self.permille() >= SOURCE_PERMILLE_MIN
             && self.permille() > target.permille() + GAP_PERMILLE
             && target.free_bytes > bytes
+            && !target.is_slow
             && self.without(bytes).permille() >= target.with(bytes).permille()
     }
 }
@@ -298,7 +301,7 @@ impl JournalView<'_> {
             .min_by_key(|((source, from), (target, to))| {
                 // Another zone is better than another host of this one, from which the copy would move again.
                 let shared = (goal == Goal::Separate).then_some(self.shared_after_move(spread, **source, **target));
-                (shared, Reverse(from.permille()), to.permille())
+                (shared, to.is_slow, Reverse(from.permille()), to.permille())
             })
             .map(|((source, _), (target, _))| (*source, *target))
     }

@@ -23,7 +23,7 @@ const RECORD_BYTES: u64 = 1_169;
 fn plan(cluster: &Cluster, sizes: &[u64]) -> Vec<PlannedRepair> {
     let journal = |(node, values): (NodeId, &u64)| {
         let (size_bytes, listed_bytes) = (values * RECORD_BYTES, cluster.shard.listed_bytes(node));
-        (node, JournalUse { size_bytes, listed_bytes, free_bytes: size_bytes - listed_bytes })
+        (node, JournalUse { size_bytes, listed_bytes, free_bytes: size_bytes - listed_bytes, is_slow: false })
     };
     let journals = (1..).map(NodeId).zip(sizes).map(journal).collect();
     cluster.shard.plan_page_moves(&BalanceLimits { journals, bytes_max: u64::MAX, pages_max: 5 })
@@ -132,12 +132,31 @@ fn copies_are_crowded_only_while_a_serving_node_could_separate_them() {
     label(&mut cluster, &[("a", ""), ("a", ""), ("b", "")]);
     assert_eq!((cluster.shard.crowded_values(), plan(&cluster, &[99, 99, 0])), (4, vec![]), "the other host is full");
     let can_separate = |free_bytes| {
-        let journal = JournalUse { size_bytes: 99 * RECORD_BYTES, listed_bytes: 0, free_bytes };
+        let journal = JournalUse { size_bytes: 99 * RECORD_BYTES, listed_bytes: 0, free_bytes, is_slow: false };
         cluster.shard.can_separate((1..=3).map(|node| (NodeId(node), journal)).collect())
     };
     assert!(can_separate(2 * RECORD_BYTES) && !can_separate(RECORD_BYTES / 2));
     cluster.kill(3);
     assert_eq!((cluster.shard.crowded_values(), plan(&cluster, &[99, 99, 99])), (0, vec![]));
+}
+
+#[test]
+fn a_slow_journal_receives_only_the_copies_that_no_other_can_separate() {
+    let mut cluster = filled(4, 4);
+    let mut targets = |hosts: [&str; 4], slow: &[u64]| {
+        label(&mut cluster, &hosts.map(|host| (host, "")));
+        let journal = |node| {
+            let (size_bytes, listed_bytes) = (6 * RECORD_BYTES, cluster.shard.listed_bytes(NodeId(node)));
+            let free_bytes = size_bytes - listed_bytes;
+            (NodeId(node), JournalUse { size_bytes, listed_bytes, free_bytes, is_slow: slow.contains(&node) })
+        };
+        let limits = BalanceLimits { journals: (1..=4).map(journal).collect(), bytes_max: u64::MAX, pages_max: 1 };
+        cluster.shard.plan_page_moves(&limits).iter().map(|planned| planned.target.0).collect::<Vec<_>>()
+    };
+    assert_eq!(targets(["a", "b", "c", "d"], &[3]), [4]);
+    assert!(targets(["a", "b", "c", "d"], &[3, 4]).is_empty());
+    assert_eq!(targets(["a", "a", "c", "d"], &[3]), [4]);
+    assert_eq!(targets(["a", "a", "c", "a"], &[3]), [3]);
 }
 
 #[test]
