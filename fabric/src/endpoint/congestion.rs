@@ -1,7 +1,4 @@
-//! Chooses the TCP congestion control of an endpoint's sockets.
-//!
-//! libfabric has no option for it and hides its sockets. `net` and `tcp` watch them with an epoll instance below the
-//! queue's descriptor, and `/proc` lists what an instance watches. Accepted sockets inherit the listener's algorithm.
+//! `CongestionControl` names and checks a TCP congestion control algorithm. `sockets` applies it to an endpoint.
 
 use crate::FabricError;
 use std::{
@@ -12,8 +9,6 @@ use std::{
 
 /// The kernel would cut a longer name.
 const NAME_BYTES_MAX: usize = 15;
-/// The queue's epoll instance watches the provider's, which watches the sockets.
-const EPOLL_DEPTH: u32 = 2;
 
 /// A TCP congestion control algorithm that this process may use.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -62,13 +57,8 @@ impl CongestionControl {
         &self.0
     }
 
-    /// Sets the algorithm on the TCP sockets below a queue's descriptor. Returns how many there are.
-    pub(crate) fn apply(&self, queue: RawFd) -> usize {
-        watched(queue, EPOLL_DEPTH).into_iter().filter(|descriptor| self.set(*descriptor).is_ok()).count()
-    }
-
     /// Fails for a descriptor that is no TCP socket.
-    fn set(&self, socket: RawFd) -> io::Result<()> {
+    pub(super) fn set(&self, socket: RawFd) -> io::Result<()> {
         let length = libc::socklen_t::try_from(self.0.len()).expect("the name is short");
         // SAFETY: the name has `length` bytes. If libfabric has just closed the socket and its number is reused, the
         // call fails or changes only the algorithm of another socket of this process.
@@ -101,30 +91,6 @@ fn refusal(name: &str, error: &io::Error) -> FabricError {
     // Linux always has and allows `reno`.
     let allowed = allowed.as_deref().unwrap_or("reno").split_whitespace().collect::<Vec<_>>().join(", ");
     FabricError::CongestionControl { name: name.to_owned(), why, allowed }
-}
-
-/// The descriptors that `epoll` watches, through up to `depth` levels. Empty for any other kind of descriptor.
-fn watched(epoll: RawFd, depth: u32) -> Vec<RawFd> {
-    if depth == 0 {
-        return Vec::new();
-    }
-    let info = fs::read_to_string(format!("/proc/self/fdinfo/{epoll}")).unwrap_or_default();
-    let target = |line: &str| line.strip_prefix("tfd:")?.split_whitespace().next()?.parse::<RawFd>().ok();
-    info.lines().filter_map(target).flat_map(|it| watched(it, depth - 1).into_iter().chain([it])).collect()
-}
-
-/// The algorithm of each TCP socket below a queue's descriptor.
-#[cfg(test)]
-pub(crate) fn in_use(queue: RawFd) -> Vec<String> {
-    let algorithm = |socket| {
-        let mut name = [0_u8; 16];
-        let mut length: libc::socklen_t = 16;
-        let start = name.as_mut_ptr().cast();
-        // SAFETY: the buffer has `length` bytes.
-        let rc = unsafe { libc::getsockopt(socket, libc::IPPROTO_TCP, libc::TCP_CONGESTION, start, &raw mut length) };
-        if rc == 0 { Some(String::from_utf8_lossy(&name).trim_end_matches('\0').to_owned()) } else { None }
-    };
-    watched(queue, EPOLL_DEPTH).into_iter().filter_map(algorithm).collect()
 }
 
 #[cfg(test)]

@@ -3,10 +3,10 @@
 //!
 //! Calls hold `Core::gate` for reading and `close` takes it for writing, so no call overlaps or follows the close.
 
-use super::{operation::Pending, poller::Poller};
+use super::{operation::Pending, poller::Poller, sockets::SocketOptions};
 use crate::{
-    Access, Activity, CongestionControl, FabricAddress, FabricError, LocalSpan, Memory, OperationError, Pieces, Pool,
-    PoolRegistration, Provider, Registration, RemoteSpan, SharedDomains, Wait,
+    Access, Activity, FabricAddress, FabricError, LocalSpan, Memory, OperationError, Pieces, Pool, PoolRegistration,
+    Provider, Registration, RemoteSpan, SharedDomains, Wait,
     backend::{
         Domain, RawEndpoint,
         raw::{BindAddress, Direction},
@@ -116,7 +116,7 @@ pub(crate) struct Core {
     echo: Option<Arc<Registration>>,
     /// The buffer bytes that a card has yet to lock for this endpoint's first operation. Zero once one has started.
     pub(super) bytes_to_lock: AtomicU64,
-    pub(super) congestion_control: Option<CongestionControl>,
+    pub(super) socket_options: Option<SocketOptions>,
     pub(super) meters: Meters,
 }
 
@@ -168,17 +168,7 @@ impl Endpoint {
         let source = BindAddress { ip: bind, port };
         let (raw_endpoint, domain) = RawEndpoint::open(&provider, &source, shared)?;
         let descriptor = raw_endpoint.descriptor();
-        let mut congestion_control = provider.congestion_control().cloned();
-        if congestion_control.as_ref().is_some_and(|algorithm| algorithm.apply(descriptor) == 0) {
-            tracing::warn!("an endpoint keeps the host's congestion control: /proc does not show its sockets");
-        }
-        if congestion_control.is_none()
-            && bind.is_loopback()
-            && let Some(algorithm) = CongestionControl::for_loopback()
-            && algorithm.apply(descriptor) > 0
-        {
-            congestion_control = Some(algorithm);
-        }
+        let socket_options = SocketOptions::set_on_listener(&provider, bind, descriptor);
         let echo = || {
             let memory = Memory::allocate(ECHO_BYTES)?;
             Registration::new(&domain, &memory, 0..ECHO_BYTES, Access::Local, ECHO_KEY).map(Arc::new)
@@ -186,7 +176,7 @@ impl Endpoint {
         let echo = if provider.reads_back() { Some(echo()?) } else { None };
         let core = Arc::new(Core {
             echo,
-            congestion_control,
+            socket_options,
             bytes_to_lock: AtomicU64::new(provider.endpoint_locked_bytes()),
             closed: AtomicBool::new(false),
             abandoned: AtomicBool::new(false),
@@ -435,7 +425,7 @@ impl Drop for PeerEntry {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::endpoint::congestion;
+    use crate::{CongestionControl, endpoint::sockets};
     use std::net::Ipv4Addr;
 
     const BYTES: usize = 4096;
@@ -460,7 +450,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn listening_accepted_and_connected_sockets_use_the_chosen_congestion_control() {
+    async fn listening_accepted_and_connected_sockets_use_the_chosen_algorithm_and_detect_a_silent_host() {
         let reno = Provider::detect().unwrap().with_congestion_control(Some(CongestionControl::named("reno").unwrap()));
         let (target, reader) = (open(reno.clone()), open(reno));
         let memory = Memory::allocate(2).unwrap();
@@ -471,7 +461,7 @@ mod tests {
         reader.read(&peer, local, remote, Instant::now() + Duration::from_secs(60)).await.unwrap();
         for endpoint in [target, reader] {
             let queue = endpoint.core().gate.read().as_ref().unwrap().descriptor();
-            assert_eq!(congestion::in_use(queue), ["reno", "reno"]);
+            assert_eq!(sockets::in_use(queue), vec![("reno".to_owned(), true); 2]);
         }
     }
 

@@ -17,6 +17,7 @@ pub(crate) mod poller;
 mod post;
 mod progress;
 pub(crate) mod shared_domains;
+mod sockets;
 pub(crate) mod wait;
 
 pub(crate) use handles::{Core, PeerEntry};

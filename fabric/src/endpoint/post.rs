@@ -214,10 +214,10 @@ impl Core {
         self.pending.insert(op);
         let rc = raw_endpoint.post(request, local.iter().map(LocalSpan::piece));
         // A post that opens a connection is refused until the handshake ends.
-        if let Some(algorithm) = self.congestion_control.as_ref()
+        if let Some(options) = &self.socket_options
             && rc == -libc::EAGAIN
         {
-            algorithm.apply(raw_endpoint.descriptor());
+            options.set(raw_endpoint.descriptor());
         }
         drop(gate);
         if rc == 0 {

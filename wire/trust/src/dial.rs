@@ -7,6 +7,7 @@
 use crate::{
     credentials::Credentials,
     identity::Identity,
+    keepalive::detect_silence,
     names::{NameError, Names},
     revoked::Issued,
     stream::{Inner, PlainDial, Stream},
@@ -185,6 +186,7 @@ impl Connector {
     async fn connect_to(&self, address: &str, resolved: &[SocketAddr]) -> Result<Stream<TcpStream>, DialError> {
         let socket = TcpStream::connect(resolved).await?;
         socket.set_nodelay(true)?;
+        detect_silence(&socket)?;
         let Some(credentials) = &self.credentials else {
             let expects_http = Some(PlainDial { failures: Arc::clone(&self.failures), address: address.to_owned() });
             return Ok(Stream { inner: Inner::Plain { socket, expects_http }, watchdog: None });

@@ -8,6 +8,7 @@ use super::{
 use crate::{
     credentials::Credentials,
     guard::Guard,
+    keepalive::detect_silence,
     limits::{BACKLOG, HEADER_BYTES_MAX, KEEPALIVE, Limits, STREAMS_MAX},
     multiplex::Multiplexer,
     scope::Scope,
@@ -86,6 +87,7 @@ pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
     // Lets a restarted server rebind its port immediately.
     socket.set_reuseaddr(true)?;
+    detect_silence(&socket)?;
     socket.bind(address)?;
     socket.listen(BACKLOG)
 }
