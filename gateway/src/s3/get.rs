@@ -40,7 +40,7 @@ pub(super) async fn get(store: &Store, request: S3Request<dto::GetObjectInput>) 
         let Selection { range, content_range, headers } = select(stat, &request, input.part_number)?;
         // A part of a page may keep the whole page in memory.
         let buffered = stat.length.min(range.end - range.start + PAGE_PAYLOAD_BYTES);
-        let permit = if range.end - range.start <= SMALL_BYTES_MAX {
+        let buffers = if range.end - range.start <= SMALL_BYTES_MAX {
             store.budget.reserve_briefly(buffered).await?
         } else {
             store.budget.reserve(buffered).await?
@@ -51,10 +51,9 @@ pub(super) async fn get(store: &Store, request: S3Request<dto::GetObjectInput>) 
             Err(ObjectError::Changed { .. } | ObjectError::Deleted { .. }) if opens < OPENS_MAX => continue,
             first => first.map_err(failed)?,
         };
-        let budget = store.budget.clone();
-        let pages = stream::iter(first.map(Ok)).chain(rest).inspect_ok(move |_| budget.record_sent_page());
-        let body = pages.inspect_err(move |error| {
-            let _held_by_the_body = &permit;
+        // The body holds the buffers until it is dropped.
+        let pages = stream::iter(first.map(Ok)).chain(rest).inspect_ok(move |_| buffers.record_sent_page());
+        let body = pages.inspect_err(|error| {
             counter!(BROKEN_READS).increment(1);
             warn!(%error, "get failed after its reply had begun");
         });

@@ -91,9 +91,10 @@ async fn store_part(
 ) -> S3Result<Part> {
     let number = u32::try_from(number).ok().filter(|number| (1..=10_000).contains(number));
     let number = number.ok_or_else(|| invalid("a part has a number from 1 to 10000"))?;
-    let options = input.announce(ObjectOptions::new()).progress(store.budget.progress());
-    let upload = open(&store.bucket(bucket).await?.with_options(options), key, id)?;
-    let _buffers = store.budget.reserve_for_put(input.length).await?;
+    let objects = store.bucket(bucket).await?;
+    let buffers = store.budget.reserve_for_put(input.length).await?;
+    let options = input.announce(ObjectOptions::new()).progress(buffers.progress());
+    let upload = open(&objects.with_options(options), key, id)?;
     let mut writer = upload.create_part(number).await.map_err(failed)?;
     while let Some(bytes) = input.next().await? {
         writer.write(&bytes).await.map_err(failed)?;

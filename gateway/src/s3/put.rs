@@ -213,13 +213,13 @@ impl<'a> Put<'a> {
     }
 
     async fn store(&self, store: &Store, input: &mut Input) -> S3Result<ObjectStat> {
-        let _buffers = store.budget.reserve_for_put(input.length).await?;
+        let buffers = store.budget.reserve_for_put(input.length).await?;
         // A slow or damaged body then opens no session, and a refusal leaves the connection usable.
         if input.length.is_some_and(|length| length <= SMALL_BYTES_MAX) {
             input.gather().await?;
         }
         let explain = |error| self.expected.explain(error);
-        let options = input.announce(self.options.clone()).progress(store.budget.progress());
+        let options = input.announce(self.options.clone()).progress(buffers.progress());
         let mut writer = match self.objects.with_options(options).create(self.key).await {
             Err(error @ ObjectError::Exists { .. }) if self.is_plain => {
                 return self.repeated(input).await?.ok_or_else(|| explain(error));
