@@ -41,6 +41,8 @@ use tokio::time::{Instant, sleep_until};
 const GRANT_DIVISOR: u64 = 128;
 /// An admitted grant may always have this many slots. The outcomes of smaller slabs would soon slow their writer.
 const SLOTS_MIN: u32 = 32;
+/// A namespace with less than 1/N of the bytes in a part of the budget is not the cause of a shortage.
+const BYSTANDER_DIVISOR: u64 = 10;
 /// A paced request that would wait longer returns to its client, which repeats it.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 
@@ -282,7 +284,12 @@ impl Admitter {
         let shortage = self.shortage(namespace, account, part);
         match growth {
             Growth::Pin { .. } if part == Part::Pins => {
-                too_many("the bytes of this namespace's pins in the metadata budget".to_owned(), account.own.pins)
+                let budget = if is_bystander(account, part) {
+                    "a metadata budget that others have filled"
+                } else {
+                    "the metadata budget"
+                };
+                too_many(format!("the bytes of this namespace's pins in {budget}"), account.own.pins)
             }
             Growth::Pin { .. } => not_ready(format!("no space in {}", shortage.resource), RETRY),
             Growth::Object if shortage.terminal => Refusal::NoSpace(shortage),
@@ -306,15 +313,45 @@ impl Admitter {
         let name =
             self.replica.read(|state| state.namespace(namespace).map(|known| known.name.clone())).unwrap_or_default();
         let terminal = part == Part::Records && !self.can_evict_for(namespace, account);
-        let remedy = match part {
-            Part::Records if terminal => "delete some of its data, or give the meta nodes more memory",
-            Part::Records => "eviction must free some first",
-            Part::Outcomes => "they are kept for two minutes, so write more slowly or in larger batches",
-            Part::Pins => "release some",
-        };
-        let kib = part.of(account.own) >> 10;
-        let resource = format!("the metadata budget (namespace {name:?} has {kib} KiB of {}; {remedy})", part.name());
+        let resource = explain_shortage(&name, account, part, terminal);
         let retry_after_ms = if terminal { 0 } else { millis(RETRY) };
         v1::NoSpace { resource, retry_after_ms, terminal, ..Default::default() }
+    }
+}
+
+fn is_bystander(account: &Account, part: Part) -> bool {
+    part.of(account.own) < part.of(account.total) / BYSTANDER_DIVISOR
+}
+
+fn explain_shortage(name: &str, account: &Account, part: Part, terminal: bool) -> String {
+    let usage = format!("namespace {name:?} has {} KiB of {}", part.of(account.own) >> 10, part.name());
+    let is_bystander = is_bystander(account, part);
+    let remedy = match part {
+        Part::Records if !terminal => "eviction must free some first",
+        _ if is_bystander => "raft-admin health names the largest; shrink those, or give the meta nodes more memory",
+        Part::Records => "delete some of its data, or give the meta nodes more memory",
+        Part::Outcomes => "they are kept for two minutes, so write more slowly or in larger batches",
+        Part::Pins => "release some",
+    };
+    let cause = if is_bystander { ", which other namespaces have filled" } else { "" };
+    format!("the metadata budget{cause} ({usage}; {remedy})")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quarry_meta_state::shard::metadata::Usage;
+
+    #[test]
+    fn a_full_budget_is_blamed_on_the_caller_only_if_it_has_much_of_it() {
+        let durable = |kib: u64| Usage { durable: kib << 10, ..Usage::default() };
+        let explain = |own, total| {
+            let account = Account { budget: Budget(1 << 20), own: durable(own), total: durable(total) };
+            assert_eq!(account.room(Part::Records), 0);
+            explain_shortage("ours", &account, Part::Records, true)
+        };
+        let [empty, greedy] = [explain(0, 800), explain(640, 650)];
+        assert!(empty.contains("other namespaces have filled") && !empty.contains("its data"), "{empty}");
+        assert!(greedy.contains("has 640 KiB of records; delete some of its data"), "{greedy}");
     }
 }
