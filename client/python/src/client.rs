@@ -34,12 +34,13 @@ impl Client {
     fn namespace(&self, name: String, timeout: Option<f64>) -> PyResult<Call> {
         let connection = self.0.get()?.clone();
         Call::new(timeout, async move {
-            if connection.client.object_policy(&name).await?.is_some() {
+            let namespace = connection.client.namespace(&name).await?;
+            if connection.client.trusting_view().object_policy(&name).await?.is_some() {
                 return Err(Exception::invalid(format!(
                     "the namespace {name:?} holds objects: open it with objects()"
                 )));
             }
-            Ok(Namespace::new(connection.client.namespace(&name).await?, connection))
+            Ok(Namespace::new(namespace, connection))
         })
     }
 

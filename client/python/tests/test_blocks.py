@@ -13,7 +13,7 @@ import pytest
 
 import quarry_store as qs
 from limited import fresh_name
-from quarry_store import LocalCluster, Namespace
+from quarry_store import Client, LocalCluster, Namespace
 from quarry_store.blocks import BlockClient, Job, Outcome, Queue
 from support import MIB, damage, eventually, frozen, nodes, payload, resident_bytes
 
@@ -393,3 +393,21 @@ def test_a_lock_that_is_never_unlocked_expires(cluster: LocalCluster, namespace:
         store(blocks, {"key": 1})
         assert blocks.lookup(["key"]).wait() == hits(1)
         eventually(lambda: blocks.locked == 0)
+
+
+def test_an_engine_follows_its_namespace_through_a_delete_and_a_create(
+    blocks: BlockClient, client: Client, namespace: Namespace
+) -> None:
+    store(blocks, {"old": 1000})
+    assert blocks.lookup(["old"]).wait() == hits(1)
+    client.delete_namespace(namespace.name)
+    eventually(lambda: not any(blocks.lookup(["old"]).wait().ok))
+    assert isinstance(blocks.outage, qs.NamespaceNotFoundError)
+
+    client.create_namespace(namespace.name, durable=True)
+    eventually(lambda: "durable" in str(blocks.outage))
+    client.delete_namespace(namespace.name)
+    client.create_namespace(namespace.name)
+    eventually(lambda: blocks.outage is None)
+    store(blocks, {"new": 1000})
+    assert (load(blocks, {"new": 1000}), load(blocks, {"old": 1000}).ok) == (hits(1), [False])

@@ -34,6 +34,21 @@ def test_values_are_limited_cleared_and_deleted(client: Client, namespace: Names
         namespace.put("key", b"old")
 
 
+def test_a_name_opens_what_another_client_has_made_of_it(cluster: LocalCluster, client: Client) -> None:
+    values, objects = uuid.uuid4().hex, uuid.uuid4().hex
+    old = client.create_namespace(values)
+    old.put("key", b"old")
+    assert not client.create_objects(objects).overwrite
+    with cluster.connect(timeout=60) as admin:
+        admin.delete_namespace(values)
+        admin.create_namespace(values)
+        client.namespace(values).put("key", b"new")
+        admin.set_namespace(objects, overwrite=True)
+        assert client.objects(objects).overwrite
+    with pytest.raises(qs.NamespaceNotFoundError, match="was deleted"):
+        old.put("other", b"old")
+
+
 def test_objects_that_are_not_uploaded_are_dropped_only_on_request(cluster: LocalCluster) -> None:
     async def main() -> None:
         async with await qs.connect_async(cluster.file, timeout=60) as client:

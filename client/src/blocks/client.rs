@@ -15,6 +15,7 @@ use crate::{Buffer, Client, Cluster, Key};
 use bytes::Bytes;
 use futures::{FutureExt as _, future::BoxFuture};
 use parking_lot::Mutex;
+use quarry_wire::ids::NamespaceId;
 use std::{fmt, sync::Arc};
 use tokio::{sync::Semaphore, time::Instant};
 use tokio_util::task::TaskTracker;
@@ -45,6 +46,8 @@ pub struct Load {
     client: BlockClient,
     heads: Vec<Key>,
     locked: Vec<Option<Arc<Hit>>>,
+    /// The namespace of `locked`.
+    locked_in: Option<NamespaceId>,
 }
 
 impl BlockClient {
@@ -100,7 +103,8 @@ impl BlockClient {
         let connected = self.0.link.get().ok();
         let locks = connected.as_ref().map(|it| it.finder.locks.lock());
         let locked = heads.iter().map(|head| locks.as_ref()?.get(head)).collect();
-        Load { client: self.clone(), heads, locked }
+        let locked_in = connected.as_ref().map(|it| it.index.namespace.info().id);
+        Load { client: self.clone(), heads, locked, locked_in }
     }
 
     /// Writes the blocks that do not exist. An existing block counts as stored, and as used.
@@ -134,7 +138,11 @@ impl BlockClient {
     /// # Errors
     /// Unlike a job, this call reports its failure. Each of its steps has the client's timeout.
     pub fn clear(&self, group: Group) -> BoxFuture<'_, Result<(), BlockError>> {
-        async move { clear::clear(&self.0.link.get()?.index.namespace, group).await }.boxed()
+        let clear = async move {
+            let connected = self.0.link.get()?;
+            clear::clear(&connected.index.namespace, group).await.inspect_err(|error| connected.record_failure(error))
+        };
+        clear.boxed()
     }
 
     /// The number of locked blocks.
@@ -146,7 +154,7 @@ impl BlockClient {
     /// Why some jobs currently miss at once, if they do.
     #[must_use]
     pub fn outage(&self) -> Option<BlockError> {
-        self.0.link.get().and_then(|it| it.guard.check(Route::Store)).err()
+        self.0.link.get().and_then(|it| it.loss().map_or_else(|| it.guard.check(Route::Store), Err)).err()
     }
 
     /// The counts of the finished jobs.
@@ -183,7 +191,13 @@ impl BlockClient {
         let began = Instant::now();
         let room = room[route as usize].try_acquire().map_err(|_| BlockError::TooManyJobs { limit: JOBS_MAX });
         let outcome = match (room, link.get()) {
-            (Ok(_room), Ok(connected)) => work(connected).await,
+            (Ok(_room), Ok(connected)) => {
+                let outcome = work(Arc::clone(&connected)).await;
+                if let Some(error) = &outcome.error {
+                    connected.record_failure(error);
+                }
+                outcome
+            }
             (Err(error), _) | (_, Err(error)) => Outcome { error: Some(error), ..Outcome::misses(blocks) },
         };
         stats.lock().record(route, &outcome, &sizes, began.elapsed());
@@ -194,13 +208,16 @@ impl BlockClient {
 impl Load {
     /// Reads each block into buffers of the sizes that it was stored from, and returns them.
     pub fn read_into(self, buffers: Vec<Vec<Buffer>>) -> BoxFuture<'static, (Vec<Vec<Buffer>>, Outcome)> {
-        let Self { client, heads, locked } = self;
+        let Self { client, heads, mut locked, locked_in } = self;
         let sizes = buffers.iter().map(|block| block.iter().map(Buffer::len).sum()).collect();
         let blocks = heads.len();
         let job = async move {
             let mut targets = load::Targets::new(buffers);
             let borrowed = &mut targets;
             let work = move |it: Arc<Connected>| async move {
+                if locked_in != Some(it.index.namespace.info().id) {
+                    locked.fill(None);
+                }
                 load::load(&it.guard, &it.finder, heads, locked, borrowed).await
             };
             let outcome = client.job(Route::Load, blocks, sizes, work).await;

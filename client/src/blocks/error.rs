@@ -87,17 +87,28 @@ impl BlockError {
     /// Whether nodes did not respond, so that waiting may help.
     pub(super) fn is_outage(&self) -> bool {
         match self {
+            Self::Get(GetError::Unreachable { .. } | GetError::NotResident | GetError::Deadline { .. })
+            | Self::Put(PutError::Indeterminate { .. } | PutError::TooFewHolders { .. } | PutError::Deadline { .. })
+            | Self::Delete(DeleteError::Indeterminate { .. }) => true,
+            _ => self.call().is_some_and(is_unanswered),
+        }
+    }
+
+    /// Whether the namespace was deleted, or a restore has dropped it.
+    pub(super) fn is_namespace_gone(&self) -> bool {
+        matches!(self.call(), Some(CallError::NamespaceDeleted { .. } | CallError::UnknownNamespace { .. }))
+    }
+
+    const fn call(&self) -> Option<&CallError> {
+        match self {
             Self::Call(call)
             | Self::Connect(ConnectError::Call(call))
             | Self::Namespace(NamespaceError::Call(call))
             | Self::Get(GetError::Call(call))
             | Self::Put(PutError::Call(call))
             | Self::Pin(PinError::Call(call))
-            | Self::Delete(DeleteError::Call(call)) => is_unanswered(call),
-            Self::Get(GetError::Unreachable { .. } | GetError::NotResident | GetError::Deadline { .. })
-            | Self::Put(PutError::Indeterminate { .. } | PutError::TooFewHolders { .. } | PutError::Deadline { .. })
-            | Self::Delete(DeleteError::Indeterminate { .. }) => true,
-            _ => false,
+            | Self::Delete(DeleteError::Call(call)) => Some(call),
+            _ => None,
         }
     }
 }

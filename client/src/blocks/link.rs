@@ -1,10 +1,16 @@
 //! The connection of a block client. An engine starts even if the cluster is down, and connects in the background.
+//!
+//! The client follows its namespace's name. That mixes no data: a key names the same block in any namespace, and all
+//! that the client knows of one namespace is in one [`Connected`], which a job keeps to its end.
 
 use super::{BlockError, BlockOptions, guard::Guard, index::Index, lookup::Finder, uses::Uses};
-use crate::{CallError, Class, Client, CloseError, Cluster, Locality, Tls, with_deadline};
+use crate::{CallError, Class, Client, CloseError, Cluster, Locality, Namespace, Tls, with_deadline};
 use parking_lot::Mutex;
 use std::{mem, path, sync::Arc, time::Duration};
-use tokio::time::{Instant, error::Elapsed, sleep, timeout_at};
+use tokio::{
+    sync::watch,
+    time::{Instant, error::Elapsed, sleep, timeout_at},
+};
 use tokio_util::task::AbortOnDropHandle;
 
 /// Slabs and pins that the client cannot release in this time expire in the cluster.
@@ -19,6 +25,8 @@ pub(super) struct Connected {
     pub(super) guard: Arc<Guard>,
     pub(super) uses: Arc<Uses>,
     pub(super) finder: Finder,
+    /// Why the namespace seems to be gone, if it does.
+    loss: watch::Sender<Option<BlockError>>,
 }
 
 /// The connection, or why there is none.
@@ -26,7 +34,7 @@ type State = Result<Arc<Connected>, BlockError>;
 
 pub(super) struct Link {
     state: Arc<Mutex<State>>,
-    _reconnect: AbortOnDropHandle<()>,
+    upkeep: AbortOnDropHandle<()>,
 }
 
 impl Link {
@@ -43,8 +51,8 @@ impl Link {
             Err(error) if !error.is_outage() => return Err(error),
             state => Arc::new(Mutex::new(state)),
         };
-        let task = AbortOnDropHandle::new(tokio::spawn(reconnect(cluster, options, Arc::clone(&state))));
-        Ok(Self { state, _reconnect: task })
+        let upkeep = AbortOnDropHandle::new(tokio::spawn(keep_connected(cluster, options, Arc::clone(&state))));
+        Ok(Self { state, upkeep })
     }
 
     pub(super) fn get(&self) -> State {
@@ -53,6 +61,7 @@ impl Link {
 
     /// Refuses new jobs. Once `jobs_ended` completes, releases all locks and closes the client.
     pub(super) async fn close(&self, jobs_ended: impl Future) {
+        self.upkeep.abort();
         let Ok(connected) = mem::replace(&mut *self.state.lock(), Err(CallError::Closed.into())) else { return };
         jobs_ended.await;
         let deadline = Instant::now() + CLOSE_TIMEOUT;
@@ -62,15 +71,20 @@ impl Link {
     }
 }
 
-async fn reconnect(cluster: Cluster, options: BlockOptions, state: Arc<Mutex<State>>) {
-    let is_waiting = |state: &State| !matches!(state, Ok(_) | Err(BlockError::Call(CallError::Closed)));
-    while is_waiting(&state.lock()) {
-        sleep(RECONNECT_PAUSE).await;
-        let attempt = connect(&cluster, &options).await;
+async fn keep_connected(cluster: Cluster, options: BlockOptions, state: Arc<Mutex<State>>) {
+    loop {
+        let current = state.lock().clone();
+        let next = if let Ok(connected) = current {
+            Ok(connected.successor(&options).await)
+        } else {
+            sleep(RECONNECT_PAUSE).await;
+            connect(&cluster, &options).await
+        };
         let mut state = state.lock();
-        if is_waiting(&state) {
-            *state = attempt;
+        if matches!(*state, Err(BlockError::Call(CallError::Closed))) {
+            return;
         }
+        *state = next;
     }
 }
 
@@ -79,13 +93,55 @@ async fn connect(cluster: &Cluster, options: &BlockOptions) -> State {
     let builder = Client::builder(cluster.clone()).options(options.client.clone()).locality(locality);
     let builder = builder.congestion_control(options.congestion_control.clone()).avoid_failed_nodes_for(AVOID_PERIOD);
     let client = builder.connect().await?;
-    let namespace = client.namespace(&options.namespace).await?;
-    if namespace.info().class != Class::Cache {
-        return Err(BlockError::NotCache { name: options.namespace.clone() });
+    let namespace = open_cache(&client.trusting_view(), &options.namespace).await?;
+    Ok(Connected::new(client, namespace, options))
+}
+
+async fn open_cache(client: &Client, name: &str) -> Result<Namespace, BlockError> {
+    let namespace = client.namespace(name).await?;
+    if namespace.info().class == Class::Cache {
+        Ok(namespace)
+    } else {
+        Err(BlockError::NotCache { name: name.to_owned() })
     }
-    let guard = Arc::new(Guard::new(client.clone(), namespace.clone(), options.budget));
-    let index = Arc::new(Index::new(namespace));
-    let uses = Arc::new(Uses::new(Arc::clone(&guard), Arc::clone(&index)));
-    let finder = Finder::new(Arc::clone(&index), Arc::clone(&guard), Arc::clone(&uses), options);
-    Ok(Arc::new(Connected { client, index, guard, uses, finder }))
+}
+
+impl Connected {
+    fn new(client: Client, namespace: Namespace, options: &BlockOptions) -> Arc<Self> {
+        let guard = Arc::new(Guard::new(client.clone(), namespace.clone(), options.budget));
+        let index = Arc::new(Index::new(namespace));
+        let uses = Arc::new(Uses::new(Arc::clone(&guard), Arc::clone(&index)));
+        let finder = Finder::new(Arc::clone(&index), Arc::clone(&guard), Arc::clone(&uses), options);
+        Arc::new(Self { client, index, guard, uses, finder, loss: watch::Sender::new(None) })
+    }
+
+    /// Starts the search for a successor if `error` says that the namespace is gone.
+    pub(super) fn record_failure(&self, error: &BlockError) {
+        if error.is_namespace_gone() && self.loss().is_none() {
+            self.loss.send_replace(Some(error.clone()));
+        }
+    }
+
+    pub(super) fn loss(&self) -> Option<BlockError> {
+        self.loss.borrow().clone()
+    }
+
+    /// Waits until the namespace is gone and another cache has its name. The client stays, because the engine's buffers
+    /// are registered with it.
+    async fn successor(&self, options: &BlockOptions) -> Arc<Self> {
+        let mut loss = self.loss.subscribe();
+        loop {
+            drop(loss.wait_for(Option::is_some).await);
+            match open_cache(&self.client, &options.namespace).await {
+                Ok(namespace) if namespace.info().id != self.index.namespace.info().id => {
+                    tracing::info!(name = options.namespace, "the namespace was created again, using the new one");
+                    return Self::new(self.client.clone(), namespace, options);
+                }
+                // A restore has brought it back, or a shard has lagged.
+                Ok(_) => drop(self.loss.send_replace(None)),
+                Err(error) => drop(self.loss.send_replace(Some(error))),
+            }
+            sleep(RECONNECT_PAUSE).await;
+        }
+    }
 }

@@ -157,8 +157,8 @@ impl ClientBuilder {
             let counters = Arc::new(Counters::default());
             let control = Control::new(cluster, trust, &options, Arc::clone(&counters))?;
             control.describe(deadline).await?;
-            let client =
-                Client { shared: Arc::new(Shared::new(Session::new(options, locality, control, counters), rails)?) };
+            let shared = Arc::new(Shared::new(Session::new(options, locality, control, counters), rails)?);
+            let client = Client { shared, trusts_view: false };
             if let Some(algorithm) = congestion_control {
                 client.set_congestion_control(algorithm);
             }

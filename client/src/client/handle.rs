@@ -22,6 +22,9 @@ use quarry_wire::ids::{NodeId, WriterId};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
+/// How long opening a known name waits for the meta nodes. It lets one of them be silent.
+const NAME_CHECK_MAX: Duration = Duration::from_secs(1);
+
 /// A connection to a cluster. Cloning is cheap; clones share everything.
 ///
 /// The client needs a tokio runtime with the timer enabled. Its background tasks (open slabs, in-flight commits) run
@@ -30,6 +33,8 @@ use tokio::time::Instant;
 #[derive(Clone, Debug)]
 pub struct Client {
     pub(super) shared: Arc<Shared>,
+    /// Whether it opens a name that its view has without asking the meta nodes.
+    pub(super) trusts_view: bool,
 }
 
 impl Client {
@@ -46,28 +51,43 @@ impl Client {
         Self::builder(cluster).options(options).connect().await
     }
 
-    /// Opens a namespace by name. If another client has deleted it, the call that fails with
-    /// [`CallError::NamespaceDeleted`] also makes this client forget it.
+    /// Opens the namespace that has this name now. If no meta node answers within a second, it opens the last known one.
+    /// A handle stays with its namespace, and fails with [`CallError::NamespaceDeleted`] after a delete.
     ///
     /// # Errors
     /// [`CallError::UnknownNamespace`] inside [`NamespaceError::Call`] if it does not exist. Only the directory's leader
     /// can tell that. [`CallError::NamespaceForbidden`] if the credentials are limited to others.
     pub async fn namespace(&self, name: &str) -> Result<Namespace, NamespaceError> {
         let deadline = self.session().deadline()?;
-        if let Some(found) = self.cached_namespace(name) {
+        let is_known = || self.cached_namespace(name).is_some();
+        if self.trusts_view
+            && let Some(found) = self.cached_namespace(name)
+        {
             return Ok(found);
         }
         self.session().check_allowed(name)?;
         let control = &self.session().control;
         let refresh = async {
-            // Any replica may show that a namespace exists. If it was deleted since, the handle's calls say so.
-            control.describe(deadline).await?;
-            let is_known = control.view().read().namespace(name).is_some();
-            if is_known { Ok(()) } else { control.describe_confirmed(deadline).await }
+            if is_known() {
+                // Another client may have changed or replaced it. Without a reply, the handle's calls will say so.
+                let now = Instant::now();
+                drop(control.describe(now + NAME_CHECK_MAX.min(deadline.saturating_duration_since(now) / 2)).await);
+            } else {
+                control.describe(deadline).await?;
+            }
+            // Any replica may show that a namespace exists.
+            if is_known() { Ok(()) } else { control.describe_confirmed(deadline).await }
         };
         calls::call(self.session(), "namespace", refresh).await?;
         let unknown = || CallError::UnknownNamespace { what: name.to_owned() };
         self.cached_namespace(name).ok_or_else(|| unknown().into())
+    }
+
+    /// A clone that opens known names without a request, for a caller that has just listed or opened them.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn trusting_view(&self) -> Self {
+        Self { trusts_view: true, ..self.clone() }
     }
 
     /// Creates a namespace.
@@ -98,13 +118,7 @@ impl Client {
             Ok(reply) => reply,
             Err(CallError::Refused(refusal)) => {
                 return Err(match *refusal {
-                    Refusal::NamespaceExists(it) => {
-                        // The caller may open it next, and must not get a deleted one of that name.
-                        if session.control.view().read().namespace(&it.name).is_some_and(|known| known.id.0 != it.id) {
-                            session.control.describe_confirmed(deadline).await?;
-                        }
-                        NamespaceError::Exists { name: it.name }
-                    }
+                    Refusal::NamespaceExists(it) => NamespaceError::Exists { name: it.name },
                     Refusal::Malformed(it) => {
                         NamespaceError::Invalid { field: it.field, expected: it.expected, found: it.found }
                     }

@@ -79,7 +79,7 @@ impl Client {
         Ok(Objects::new(Arc::clone(shared), self.adopt_namespace(result, deadline).await?, policy, spec.overwrite))
     }
 
-    /// Opens a namespace of objects by name.
+    /// Opens a namespace of objects by name, with its present settings. See [`namespace`](Self::namespace).
     ///
     /// # Errors
     /// [`ObjectError::NotObjects`] if it holds values; [`CallError::UnknownNamespace`] inside [`ObjectError::Call`] if

@@ -353,7 +353,8 @@ impl View {
         if order.is_gt() {
             self.records.clear();
             self.batches.get_mut().clear();
-            // The backup may be older than a delete.
+            // The backup may be older than a create or a delete. The new feed repeats all its namespaces.
+            self.namespaces.clear();
             self.deleted.clear();
         }
         order.is_ge()
@@ -549,9 +550,18 @@ mod tests {
         assert_eq!(view.namespace("kv"), None);
         view.apply_changes(v1::Changes { deleted_namespaces: vec![1], ..with(4, kv(2, 0)) });
         assert_eq!(view.namespace("kv").unwrap().id, NamespaceId(2));
+    }
+
+    #[test]
+    fn after_a_restore_the_view_has_exactly_the_namespaces_of_the_backup() {
+        let mut view = view();
+        let named =
+            |id, name: &str| v1::Namespace { id, name: name.into(), class: 1, copies: 1, least: 1, quota_bytes: 0 };
+        let namespaces = vec![named(2, "kv"), named(3, "later")];
+        view.apply_changes(v1::Changes { namespaces, deleted_namespaces: vec![1], ..changes(3, Vec::new()) });
         let restored = Some(FeedNumber::new(Generation(2), 1).into());
-        view.apply_changes(v1::Changes { at: restored, namespaces: vec![kv(1, 9)], ..Default::default() });
-        assert_eq!(view.namespace("kv").unwrap().id, NamespaceId(1));
+        view.apply_changes(v1::Changes { at: restored, namespaces: vec![named(1, "kv")], ..Default::default() });
+        assert_eq!(Vec::from_iter(view.namespaces().map(|it| it.id)), [NamespaceId(1)]);
     }
 
     #[test]

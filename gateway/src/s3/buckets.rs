@@ -40,7 +40,7 @@ pub(super) async fn list(store: &Store, request: S3Request<dto::ListBucketsInput
 }
 
 async fn holds_objects(store: &Store, name: &str) -> S3Result<bool> {
-    match store.client.object_policy(name).await {
+    match store.client.trusting_view().object_policy(name).await {
         Err(ObjectError::Call(CallError::UnknownNamespace { .. } | CallError::NamespaceDeleted { .. })) => Ok(false),
         policy => Ok(policy.map_err(failed)?.is_some()),
     }

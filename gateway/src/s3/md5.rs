@@ -74,7 +74,7 @@ impl Store {
             let mut listing_time = Duration::ZERO;
             for info in self.client.list_namespaces().await.unwrap_or_default() {
                 // A namespace of values does not open.
-                let Ok(objects) = self.client.objects(&info.name).await else { continue };
+                let Ok(objects) = self.client.trusting_view().objects(&info.name).await else { continue };
                 if let Err(error) = self.store_md5s(&objects, &mut listing_time).await {
                     debug!(bucket = info.name, %error, "failed to store the missing MD5s");
                 }

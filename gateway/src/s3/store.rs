@@ -19,6 +19,8 @@ use tokio::time::Instant;
 
 /// An unused handle is kept for at least this long. Another client may have deleted its bucket.
 const HANDLE_TTL: Duration = Duration::from_secs(600);
+/// One request per period asks the meta nodes whether another client has changed or replaced its bucket.
+const CHECK_PERIOD: Duration = Duration::from_secs(1);
 
 pub(super) type Reply<T> = S3Result<S3Response<T>>;
 
@@ -36,7 +38,7 @@ pub(crate) struct Store {
 /// An open bucket.
 pub(super) struct Handle {
     objects: Objects,
-    used_at: Instant,
+    checked_at: Instant,
 }
 
 impl Store {
@@ -66,20 +68,34 @@ impl Store {
     /// Opens a bucket, usually from the client's cache. Reuses the previous handle if the settings are unchanged,
     /// because it remembers the origin's outages and the tokens of its listings.
     pub(super) async fn bucket(&self, name: &str) -> S3Result<Objects> {
-        let opened = self.client.objects(name).await;
+        let is_checked = self.handles.lock().get_mut(name).is_some_and(|handle| !handle.begin_check());
+        let client = if is_checked { self.client.trusting_view() } else { self.client.clone() };
+        let opened = client.objects(name).await;
         let mut handles = self.handles.lock();
         // A failed open also drops the previous handle.
-        let kept = handles.remove(name).map(|it| it.objects);
+        let kept = handles.remove(name);
         let fresh = opened.map_err(failed)?.with_folders(true);
         if kept.is_none() {
-            handles.retain(|_, it| it.used_at.elapsed() < HANDLE_TTL);
+            handles.retain(|_, it| it.checked_at.elapsed() < HANDLE_TTL);
         }
         let is_current = |it: &Objects| {
             it.info() == fresh.info() && it.policy() == fresh.policy() && it.overwrites() == fresh.overwrites()
         };
-        let handle = kept.filter(is_current).unwrap_or(fresh);
-        handles.insert(name.to_owned(), Handle { objects: handle.clone(), used_at: Instant::now() });
-        Ok(handle)
+        let checked_at = kept.as_ref().map_or_else(Instant::now, |it| it.checked_at);
+        let objects = kept.map(|it| it.objects).filter(is_current).unwrap_or(fresh);
+        handles.insert(name.to_owned(), Handle { objects: objects.clone(), checked_at });
+        Ok(objects)
+    }
+}
+
+impl Handle {
+    /// Returns whether the caller is to check the bucket. Other requests do not wait for that.
+    fn begin_check(&mut self) -> bool {
+        let is_due = self.checked_at.elapsed() >= CHECK_PERIOD;
+        if is_due {
+            self.checked_at = Instant::now();
+        }
+        is_due
     }
 }
 

@@ -215,31 +215,36 @@ class Memory(Generic[T]):
     _PATHS_MAX = 4096
 
     def __init__(self) -> None:
-        self._values: OrderedDict[tuple[Settings, str], T] = OrderedDict()
+        self._values: OrderedDict[tuple[Settings, str | None, str], T] = OrderedDict()
         os.register_at_fork(after_in_child=self._values.clear)
 
     def get(self, entry: Entry) -> T | None:
         with suppress(KeyError):
-            self._values.move_to_end((entry.settings, entry.path))
-        return self._values.get((entry.settings, entry.path))
+            self._values.move_to_end(self._key(entry))
+        return self._values.get(self._key(entry))
 
     def get_or_set(self, entry: Entry, value: T) -> T:
-        value = self._values.setdefault((entry.settings, entry.path), value)
+        value = self._values.setdefault(self._key(entry), value)
         self.set(entry, value)
         return value
 
     def set(self, entry: Entry, value: T) -> None:
-        self._values[entry.settings, entry.path] = value
+        self._values[self._key(entry)] = value
         with suppress(KeyError):
-            self._values.move_to_end((entry.settings, entry.path))
+            self._values.move_to_end(self._key(entry))
             if len(self._values) > self._PATHS_MAX:
                 self._values.popitem(last=False)
 
     def drop(self, entry: Entry) -> None:
-        self._values.pop((entry.settings, entry.path), None)
+        self._values.pop(self._key(entry), None)
 
     def values(self) -> list[T]:
         return list(self._values.values())
+
+    @staticmethod
+    def _key(entry: Entry) -> tuple[Settings, str | None, str]:
+        # A namespace's name may return with another origin.
+        return entry.settings, entry.objects.origin, entry.path
 
 
 @contextmanager

@@ -16,9 +16,9 @@ import fsspec
 import pytest
 from fsspec import AbstractFileSystem
 
-from quarry_store import ConflictError, DeadlineError, LocalCluster, Namespace, Objects, UnavailableError
+from quarry_store import Client, ConflictError, DeadlineError, LocalCluster, Namespace, Objects, UnavailableError
 from quarry_store._native import PAGE_BYTES
-from quarry_store.fsspec import _ranges, _writing
+from quarry_store.fsspec import _entry, _ranges, _writing
 from quarry_store.fsspec._entry import Entry
 from support import code_blocks, payload, run_python
 
@@ -337,3 +337,15 @@ def test_a_move_keeps_a_source_that_is_overwritten_after_its_copy(
     with pytest.raises(ConflictError):
         fs.mv(f"{mutable.name}/source", f"{mutable.name}/target")
     assert (mutable.get("source"), mutable.get("target")) == (b"new", b"old")
+
+
+def test_a_replaced_namespace_is_opened_again_and_inherits_no_notes_on_another_origin(
+    fs: fsspec.AbstractFileSystem, client: Client, once: Objects, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_entry, "REOPEN_AFTER", 0)
+    notes = _entry.Memory[str]()
+    notes.set(fsspec.asyn.sync(fs.loop, fs._entry, f"{once.name}/run"), "empty")
+    client.delete_namespace(once.name)
+    client.create_objects(once.name, origin=f"folder://{once.name}-other").put("file", b"new")
+    assert fs.cat_file(f"{once.name}/file") == b"new"
+    assert notes.get(fsspec.asyn.sync(fs.loop, fs._entry, f"{once.name}/run")) is None

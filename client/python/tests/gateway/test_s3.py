@@ -7,6 +7,7 @@ import io
 import os
 import re
 import socket
+import time
 import uuid
 from contextlib import suppress
 from dataclasses import replace
@@ -72,6 +73,17 @@ def test_a_bucket_is_a_namespace_of_objects(s3: Any, bucket: str, client: Client
     client.delete_namespace(bucket)
     with refused("OriginNotEmpty"):
         s3.create_bucket(Bucket=bucket)
+
+
+def test_the_first_request_after_a_pause_finds_a_bucket_that_was_replaced(
+    gateway: LocalGateway, client: Client, bucket: str
+) -> None:
+    assert call(gateway, "GET", f"/{bucket}/key").code == "NoSuchKey"
+    client.delete_namespace(bucket)
+    client.create_objects(bucket).put("key", b"new")
+    # The gateway trusts a name for a second.
+    time.sleep(1)
+    assert call(gateway, "GET", f"/{bucket}/key").status == 200
 
 
 def test_a_bucket_is_created_again_only_without_options(s3: Any, gateway: LocalGateway, bucket: str) -> None:

@@ -72,8 +72,10 @@ enum Opened {
 /// Opens a namespace of either kind. Only a durable one costs a further call, which asks whether it holds objects.
 async fn in_namespace(args: &InNamespace, scope: DeadlineScope) -> Result<Opened, Failure> {
     let mut client = connect(&args.connect, scope).await?;
-    let namespace = client.namespace(&args.namespace).await?;
-    if namespace.info().class == Class::Cache || client.object_policy(&args.namespace).await?.is_none() {
+    // The connection has just fetched the names.
+    let namespace = client.trusting_view().namespace(&args.namespace).await?;
+    if namespace.info().class == Class::Cache || client.trusting_view().object_policy(&args.namespace).await?.is_none()
+    {
         return Ok(Opened::Values(client, namespace));
     }
     if scope == DeadlineScope::One {
@@ -81,7 +83,7 @@ async fn in_namespace(args: &InNamespace, scope: DeadlineScope) -> Result<Opened
         close(client).await;
         client = connect(&args.connect, DeadlineScope::Series).await?;
     }
-    let objects = client.objects(&args.namespace).await?;
+    let objects = client.trusting_view().objects(&args.namespace).await?;
     Ok(Opened::Objects((client, objects)))
 }
 

@@ -183,6 +183,7 @@ fn objects_spec(base: &NamespaceSpec, policy: &PolicyArgs) -> Result<ObjectsSpec
 }
 
 async fn describe(client: &Client, info: NamespaceInfo) -> Result<Described, ObjectError> {
+    let client = client.trusting_view();
     let policy = client.object_policy(&info.name).await?;
     let overwrites = policy.is_some() && client.objects(&info.name).await?.overwrites();
     Ok(Described { info, policy, overwrites })
