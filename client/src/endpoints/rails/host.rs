@@ -21,9 +21,13 @@ use std::{
     env,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket},
     sync::Once,
+    time::Duration,
 };
+use tokio::time::Instant;
 
 const VARIABLE: &str = "QUARRY_RAILS";
+/// A card also refuses its own address while its port is down.
+const REFUSAL_KEPT: Duration = Duration::from_secs(30);
 
 /// The addresses of this host that a client may use for the fabric.
 #[derive(Debug)]
@@ -38,7 +42,13 @@ pub(crate) struct LocalRails {
     /// Ensures that the warning about rails that share an interface is logged once.
     warned: Once,
     /// Whether each provider can bind each address.
-    usable: Mutex<HashMap<(String, IpAddr), bool>>,
+    usable: Mutex<HashMap<(String, IpAddr), Usability>>,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Usability {
+    Usable,
+    RefusedAt(Instant),
 }
 
 impl LocalRails {
@@ -169,10 +179,25 @@ impl LocalRails {
         self.names.iter().filter(fits).flat_map(|name| name.select(all)).collect()
     }
 
-    /// Whether `provider` can open an endpoint at `ip`. TCP always can. A card's provider is asked once per address.
+    /// Whether `provider` can open an endpoint at `ip`. TCP always can.
     fn can_bind(&self, provider: &str, ip: IpAddr) -> bool {
         let check = || Provider::named(provider).is_ok_and(|provider| provider.can_bind(ip));
-        !Provider::is_card_name(provider) || *self.usable.lock().entry((provider.to_owned(), ip)).or_insert_with(check)
+        !Provider::is_card_name(provider) || self.remembered(provider, ip, check)
+    }
+
+    /// Runs `check`, unless it has passed before or failed lately.
+    fn remembered(&self, provider: &str, ip: IpAddr, check: impl FnOnce() -> bool) -> bool {
+        let mut usable = self.usable.lock();
+        let key = (provider.to_owned(), ip);
+        match usable.get(&key) {
+            Some(Usability::Usable) => true,
+            Some(Usability::RefusedAt(at)) if at.elapsed() < REFUSAL_KEPT => false,
+            Some(Usability::RefusedAt(_)) | None => {
+                let is_usable = check();
+                usable.insert(key, if is_usable { Usability::Usable } else { Usability::RefusedAt(Instant::now()) });
+                is_usable
+            }
+        }
     }
 }
 
@@ -204,6 +229,15 @@ mod tests {
         LocalRails::new(Some(names.split(',').map(str::to_owned).collect()), &Options::default())
             .err()
             .map(|error| error.to_string())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_card_that_has_refused_an_address_is_asked_again() {
+        let local = LocalRails::new(Some(Vec::new()), &Options::default()).unwrap();
+        let can_bind = |is_up| local.remembered("verbs", IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1)), || is_up);
+        assert_eq!([can_bind(false), can_bind(true)], [false, false]);
+        tokio::time::advance(REFUSAL_KEPT).await;
+        assert_eq!([can_bind(true), can_bind(false)], [true, true]);
     }
 
     #[test]
