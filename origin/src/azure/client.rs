@@ -17,13 +17,15 @@ use reqsign_core::{
     time::Timestamp,
 };
 use std::{fmt, sync::Arc, time::Duration};
-use tokio::sync::Mutex;
+use tokio::{sync::Mutex, time::Instant};
 
 const API_VERSION: &str = "2021-12-02";
 /// It determines the fields that a SAS signs.
 const SAS_VERSION: &str = "2020-12-06";
 /// How far a user delegation key reaches into the past and the future. It exceeds the skew of Azure's clocks.
 const KEY_SPAN: Duration = Duration::from_secs(3_600);
+/// An administrator can revoke a key, and Azure then refuses every commit that it signs.
+const KEY_KEPT: Duration = Duration::from_secs(60);
 
 pub(super) struct Client {
     pub(super) transport: Arc<Transport>,
@@ -39,6 +41,13 @@ struct DelegationKey {
     /// Azure's reply, which holds the key.
     reply: Arc<Element>,
     valid_until: Timestamp,
+    fetched_at: Instant,
+}
+
+impl DelegationKey {
+    fn serves_until(&self, end: Timestamp) -> bool {
+        self.valid_until > end && self.fetched_at.elapsed() < KEY_KEPT
+    }
 }
 
 impl Client {
@@ -108,7 +117,7 @@ impl Client {
     async fn delegation_key(&self, now: Timestamp, end: Timestamp) -> Result<Arc<Element>, OriginError> {
         let mut cached = self.delegation.lock().await;
         if let Some(key) = cached.as_ref()
-            && key.valid_until > end
+            && key.serves_until(end)
         {
             return Ok(Arc::clone(&key.reply));
         }
@@ -125,7 +134,8 @@ impl Client {
         if key.get("Value").is_empty() {
             return Err(malformed("user delegation key"));
         }
-        *cached = Some(DelegationKey { reply: Arc::clone(&key), valid_until: key_end - Duration::from_secs(1) });
+        let valid_until = key_end - Duration::from_secs(1);
+        *cached = Some(DelegationKey { reply: Arc::clone(&key), valid_until, fetched_at: Instant::now() });
         Ok(key)
     }
 }
@@ -159,4 +169,18 @@ fn delegated_sas(
     let own = [("sv", SAS_VERSION), ("sr", "b"), ("sp", permission), ("st", &start), ("se", &end), ("sig", &signature)];
     let fields = ["skoid", "sktid", "skt", "ske", "sks", "skv"].into_iter().zip(of_key).chain(own);
     Ok(fields.map(|(name, value)| (name.to_owned(), value.to_owned())).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_delegation_key_is_replaced_long_before_it_expires() {
+        let end = timestamp(OriginTime(1_700_000_000_000)).unwrap();
+        let key = DelegationKey { reply: Arc::default(), valid_until: end + KEY_SPAN, fetched_at: Instant::now() };
+        assert!(key.serves_until(end) && !key.serves_until(end + KEY_SPAN));
+        tokio::time::advance(KEY_KEPT).await;
+        assert!(!key.serves_until(end));
+    }
 }
