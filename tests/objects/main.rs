@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "test helpers report failures by panicking")]
 
 mod batches;
+mod clocks;
 mod crashes;
 mod deletes;
 mod digests;

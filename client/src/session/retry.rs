@@ -199,6 +199,12 @@ pub(crate) enum AttemptResult {
 }
 
 impl AttemptResult {
+    /// The leader's refusal of a version of the Commit, if no attempt can have reached the log.
+    pub(crate) fn version_ahead(&self) -> Option<&v1::VersionAhead> {
+        let Self::NoReply { fault: Fault::Refused(refusal), maybe_logged: false } = self else { return None };
+        if let Refusal::VersionAhead(it) = &**refusal { Some(it) } else { None }
+    }
+
     /// Whether other slots of the same slab would probably fail too.
     pub(crate) const fn condemns_slab(&self) -> bool {
         match self {

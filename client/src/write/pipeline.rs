@@ -426,6 +426,14 @@ impl PutPipeline<'_> {
             let left =
                 if pool.terms.pages { Duration::ZERO } else { self.deadline.saturating_duration_since(Instant::now()) };
             let progress = PutProgress { own: value.version, slots: value.slots, stale: value.stale, left };
+            if attempt.version_ahead().is_some_and(|refusal| self.versions.recover(refusal)) {
+                if left.is_zero() {
+                    let last = "the version was from a clock that has been corrected since".to_owned();
+                    return Next::Done(value.index, Err(PutError::Deadline { last }));
+                }
+                value.version = self.versions.next();
+                return Next::Retry(value, retry::pause(progress.slots - 1).min(left / 2));
+            }
             match retry::after_put(&attempt, &progress) {
                 PutStep::Done => return Next::Done(value.index, Ok(value.version)),
                 PutStep::GiveUp(error) => return Next::Done(value.index, Err(error)),

@@ -77,7 +77,12 @@ impl Writer {
         &self.window
     }
 
-    /// A version above all earlier ones of this client.
+    /// See [`VersionClock::recover`].
+    pub(crate) fn recover_versions(&self, refusal: &quarry_proto::v1::VersionAhead) -> bool {
+        self.versions.recover(refusal)
+    }
+
+    /// A version that this client has not used.
     pub(crate) fn next_version(&self) -> Version {
         self.versions.next()
     }
@@ -257,7 +262,7 @@ impl Writer {
         let first_pool = Arc::clone(&group.pool);
         let mut admitted = None;
         if group.placed.is_none() && self.session.control.paths.limits().is_none() {
-            let bytes = group.values.len() as u64 * u64::from(first_pool.key.slot_size);
+            let bytes = group.values.len() * first_pool.key.slot_size as usize;
             admitted = first_pool.throttle.admit_values(bytes, first_pool.progress(), deadline).await;
             if admitted.is_none() {
                 let error = first_pool.why_shed(&self.session);

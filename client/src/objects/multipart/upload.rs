@@ -51,15 +51,15 @@ impl Objects {
     /// # Errors
     /// As for [`create`](Self::create).
     pub async fn begin_multipart(&self, key: impl AsRef<[u8]>) -> Result<Multipart, ObjectError> {
-        let upload = self.multipart(key, self.shared.writer.next_version());
+        let key = ObjectKey::new(key);
         self.call("begin_multipart", async {
-            let upload = upload?;
+            let key = key?;
             let mut options = (*self.options).clone();
             options.multipart = true;
             options.check(self.policy())?;
-            self.check_put(&upload.session.key, None)?;
-            upload.session.open(&options, &self.namespace.outage, self.limit()?).await?;
-            Ok(upload)
+            self.check_put(&key, None)?;
+            let session = PutSession::begin(self, key, &options).await?;
+            Ok(Multipart { objects: self.clone(), session })
         })
         .await
     }

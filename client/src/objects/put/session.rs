@@ -6,8 +6,9 @@ use super::outage::Outage;
 use crate::{
     boxed,
     error::{CallError, PutError, untrusted},
-    limits::{TimeLimit, poll_pause},
+    limits::{TimeLimit, deadline::Deadline, poll_pause},
     objects::{
+        Objects,
         error::{ObjectError, OriginFailure, is_transient},
         options::ObjectOptions,
         overwrite::mismatch,
@@ -19,6 +20,7 @@ use crate::{
 };
 use quarry_proto::{
     objects::named_digests,
+    refusal::Refusal,
     rpc,
     v1::{self, open_object_reply, publish_object_reply},
 };
@@ -61,25 +63,41 @@ impl SessionGuard {
 }
 
 impl PutSession {
+    /// Opens a session for `key` under a new version.
+    pub(crate) async fn begin(objects: &Objects, key: ObjectKey, options: &ObjectOptions) -> Result<Self, ObjectError> {
+        let writer = &objects.shared.writer;
+        let limit = objects.limit()?;
+        let mut session = Self { shards: objects.shards(), key, version: writer.next_version() };
+        let mut has_recovered = false;
+        loop {
+            let opened = session.open(options, &objects.namespace.outage, limit).await;
+            if let Err(ObjectError::Call(CallError::Refused(refusal))) = &opened
+                && let Refusal::VersionAhead(ahead) = &**refusal
+                && !has_recovered
+                && writer.recover_versions(ahead)
+            {
+                has_recovered = true;
+                session.version = writer.next_version();
+            } else {
+                return opened.map(|()| session);
+            }
+        }
+    }
+
     /// Opens the session. Waits until the timeout for a pending delete of the key, and for an unavailable origin as long
     /// as `outage` says.
-    pub(crate) async fn open(
-        &self,
-        options: &ObjectOptions,
-        outage: &Outage,
-        limit: TimeLimit,
-    ) -> Result<(), ObjectError> {
+    async fn open(&self, options: &ObjectOptions, outage: &Outage, limit: TimeLimit) -> Result<(), ObjectError> {
         let began = Instant::now();
-        let mut deadline = limit.step();
+        let deadline = Deadline::moving(limit);
         let attempt_timeout = self.shards.session.options.attempt_timeout;
         let mut wait_end = None;
         let mut last = None;
         loop {
             let attempt = async {
-                let mut permit = self.shards.queues.opens.take(limit, &mut deadline).await?;
+                let mut permit = self.shards.queues.opens.take(&deadline).await?;
                 let now = Instant::now();
-                let wait_end = *wait_end.get_or_insert_with(|| outage.wait_end(now, deadline, attempt_timeout));
-                let reply = self.send_open(options, now < wait_end, deadline).await;
+                let wait_end = *wait_end.get_or_insert_with(|| outage.wait_end(now, deadline.at(), attempt_timeout));
+                let reply = self.send_open(options, now < wait_end, deadline.at()).await;
                 if reply.as_ref().is_ok_and(has_waited_for_origin) {
                     // The queue must not take a slow origin for a slow shard.
                     permit.restart_clock();
@@ -93,7 +111,7 @@ impl PutSession {
                 Err(error) if is_transient(&error) => return Err(last.unwrap_or_else(|| not_opened(error))),
                 Err(error) => return Err(error.into()),
             };
-            if !error.is_retryable() || !self.pause(began, deadline).await {
+            if !error.is_retryable() || !self.pause(began, deadline.at()).await {
                 return Err(error);
             }
             last = Some(error);
@@ -223,11 +241,11 @@ impl PutSession {
         use publish_object_reply::Outcome;
         let mut awaited_page = None;
         let began = Instant::now();
-        let mut deadline = limit.step();
+        let deadline = Deadline::moving(limit);
         let key = self.key.clone();
         loop {
-            let permit = self.shards.queues.changes.take(limit, &mut deadline).await?;
-            let outcome = match permit.end(send(deadline).await) {
+            let permit = self.shards.queues.changes.take(&deadline).await?;
+            let outcome = match permit.end(send(deadline.at()).await) {
                 Ok(outcome) => outcome,
                 Err(error) if is_transient(&error) => {
                     return Err(ObjectError::Indeterminate { key, why: error.to_string() });
@@ -253,11 +271,11 @@ impl PutSession {
                 }
                 Outcome::UnconfirmedPage(page) => {
                     // The shard names the first such page, so a higher number shows that the repair advances.
-                    if awaited_page < Some(page) && Box::pin(self.has_nodes_for_repair(deadline)).await {
-                        deadline = deadline.max(limit.after(REPAIR_TIMEOUT));
+                    if awaited_page < Some(page) && Box::pin(self.has_nodes_for_repair(deadline.at())).await {
+                        deadline.postpone(Instant::now() + REPAIR_TIMEOUT);
                     }
                     awaited_page = awaited_page.max(Some(page));
-                    if self.pause(began, deadline).await {
+                    if self.pause(began, deadline.at()).await {
                         continue;
                     }
                     let last = format!("a holder of page {page} is down or recovering: see raft-admin health");

@@ -73,8 +73,7 @@ impl ObjectWriter {
         options.check(objects.policy())?;
         objects.check_put(&key, length)?;
         length.map(check_length).transpose()?;
-        let session = PutSession { shards: objects.shards(), key, version: shared.writer.next_version() };
-        session.open(options, &objects.namespace.outage, objects.limit()?).await?;
+        let session = PutSession::begin(objects, key, options).await?;
         let pages = Arc::new(PageWriter::new(Arc::clone(shared), session, options));
         let halt = Arc::clone(&pages.halt);
         let session_guard = pages.session.keep(move |error| halt.fail(error));
