@@ -135,6 +135,16 @@ mod tests {
     }
 
     #[test]
+    fn refills_go_on_after_the_clock_has_jumped_ahead_and_back() {
+        let mut budget = Budget::new(2880 << 20, 3.0, 0);
+        budget.renew(1000 * PERIOD_SECONDS);
+        budget.renew(0);
+        budget.spend(NamespaceId(1), 2880 << 20);
+        budget.renew(PERIOD_SECONDS);
+        assert_eq!(budget.allowance(NamespaceId(1)), Some(60 << 20));
+    }
+
+    #[test]
     fn many_namespaces_borrow_at_most_one_period() {
         assert!(day(2880, 3.0, [5000; 20]).iter().sum::<u64>() <= 2880 + 144 * 60);
     }

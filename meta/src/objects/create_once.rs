@@ -221,3 +221,20 @@ impl Origins {
         Err(failure.unwrap_or_else(no_node))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_store_that_has_failed_is_checked_again_after_a_minute() {
+        let (stores, url) = (CreateOnce::new(false), "s3://bucket/prefix".parse::<OriginUrl>().unwrap());
+        let failed = Check { phase: Phase::Idle, passed: Some(false), ended: Some((Instant::now(), None)) };
+        stores.checks.send_modify(|checks| drop(checks.insert(url.to_string(), failed)));
+        for is_requested in [false, true] {
+            assert!(stores.require(&url, Instant::now()).await.is_err());
+            assert_eq!(stores.checks.borrow()[&url.to_string()].phase == Phase::Requested, is_requested);
+            tokio::time::advance(REFUSED_FOR).await;
+        }
+    }
+}
