@@ -46,7 +46,7 @@ class QuarryConnector(OffloadingConnector):
             super().__init__(_for_vllm(vllm_config, self._settings), role, kv_cache_config)
         self._config = vllm_config
         self._cache = kv_cache_config
-        self._has_sibling = False
+        self._has_started = self._has_sibling = False
         if self.connector_worker:
             self.connector_worker.spec.kv_cache_config = kv_cache_config
 
@@ -82,7 +82,12 @@ class QuarryConnector(OffloadingConnector):
     # The scheduler.
 
     def set_xfer_handshake_metadata_pp_aware(self, metadata: Mapping[Any, Any]) -> None:
-        """vLLM calls this while it constructs the engine, right after the scheduler."""
+        """vLLM calls this while it constructs the engine, and again whenever the engine wakes up."""
+        # New keys would forget the updates of the weights.
+        if self._has_started:
+            return
+        self._has_started = True
+
         config, manager, given = self._config, self._manager, self._settings.given
         if core := starting_core():
             self._check_siblings(core.vllm_config.kv_transfer_config)

@@ -440,6 +440,21 @@ def test_a_lora_from_a_folder_is_private_across_hosts(
 # Beside other parts of vLLM
 
 
+def test_an_engine_that_wakes_up_remembers_its_update_and_has_left_the_device_before(small: Start) -> None:
+    serve(small(), [prompt(0, 4)])
+    engine = small()
+    engine.update(1)
+    (rank,) = engine.ranks
+    request = engine.add(prompt(1, 4))
+    engine.step_until(lambda: rank.worker._copies)
+
+    rank.connector.unregister_kv_caches()
+    assert all(stream.done() for _, stream in rank.device._pending)
+    engine.scheduler.connector.set_xfer_handshake_metadata_pp_aware({(0, 0): rank.connector.get_handshake_metadata()})
+    engine.finish(request)
+    assert serve(engine, [prompt(0, 4)]) == [0]
+
+
 def test_a_multi_connector_needs_the_policy_that_recomputes(start: Start) -> None:
     def beside_another(**policy: str) -> Any:
         def wrap(own: KVTransferConfig) -> KVTransferConfig:
