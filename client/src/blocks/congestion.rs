@@ -12,7 +12,7 @@ use super::{
     guard::SLICE_KIB,
     window::{FAST_DIVISOR, QUEUE_BUDGETS},
 };
-use crate::write::PATHS_MAX;
+use crate::{limits::limiter::Sample, write::PATHS_MAX};
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use parking_lot::Mutex;
 use std::{collections::VecDeque, time::Duration};
@@ -136,14 +136,10 @@ impl Congestion {
     pub(super) fn record_success(&self, queued_kib: usize, took: Duration) {
         let mut limit = self.limit.lock();
         let Some(limit) = &mut *limit else { return };
-        let target = self.budget * TARGET_PERCENT / 100;
-        let fitting = queued_kib as u128 * target.as_nanos() / took.as_nanos().max(1);
-        let fitting = usize::try_from(fitting).unwrap_or(usize::MAX);
-        // A quick slice never lowers the limit: its time may be all latency.
-        let least = if took > target { SLICE_KIB_MIN } else { limit.kib };
+        let sample = Sample { amount: queued_kib, took, target: self.budget * TARGET_PERCENT / 100 };
         // One slice may only have met an idle link. If all are quick, the limit about doubles each round trip.
-        let most = limit.kib + slice_kib_within(limit.kib);
-        limit.kib = fitting.clamp(least, most).min(SLICE_KIB);
+        let most = SLICE_KIB.min(limit.kib + slice_kib_within(limit.kib));
+        limit.kib = sample.fit(limit.kib, SLICE_KIB_MIN..=most);
         limit.stored_at = Some(Instant::now());
         if took >= self.budget / FAST_DIVISOR {
             limit.slow_at = Instant::now();

@@ -4,12 +4,10 @@
 //! transfers grows while they are fast, and returns to its smallest size when one is late or after a pause.
 
 use super::BlockError;
+use crate::limits::limiter::{Limiter, Share};
 use parking_lot::Mutex;
 use std::{ops::RangeInclusive, time::Duration};
-use tokio::{
-    sync::Semaphore,
-    time::{Instant, timeout},
-};
+use tokio::time::{Instant, timeout};
 
 /// The longest wait for room, in budgets.
 pub(super) const QUEUE_BUDGETS: u32 = 10;
@@ -21,29 +19,15 @@ pub(super) struct Window {
     what: &'static str,
     sizes: RangeInclusive<usize>,
     budget: Duration,
-    free: Semaphore,
-    state: Mutex<State>,
-}
-
-struct State {
-    size: usize,
-    /// The permits that exist, free or taken. After the window has shrunk, they exceed `size` until steps end.
-    permits: usize,
-    /// When a fast transfer last justified `size`.
-    confirmed: Instant,
-}
-
-/// One step's share of a window, until it is dropped.
-pub(super) struct Room<'a> {
-    window: &'a Window,
-    amount: usize,
+    limiter: Limiter,
+    /// When a fast transfer last justified the size.
+    confirmed_at: Mutex<Instant>,
 }
 
 impl Window {
     pub(super) fn new(what: &'static str, sizes: RangeInclusive<usize>, budget: Duration) -> Self {
-        let size = *sizes.start();
-        let state = Mutex::new(State { size, permits: size, confirmed: Instant::now() });
-        Self { what, sizes, budget, free: Semaphore::new(size), state }
+        let limiter = Limiter::new(*sizes.start());
+        Self { what, sizes, budget, limiter, confirmed_at: Mutex::new(Instant::now()) }
     }
 
     pub(super) fn fixed(what: &'static str, size: usize, budget: Duration) -> Self {
@@ -51,57 +35,33 @@ impl Window {
     }
 
     pub(super) fn free(&self) -> usize {
-        self.free.available_permits()
+        self.limiter.free()
     }
 
     /// Waits for room. A step that exceeds the smallest size takes only that much.
-    pub(super) async fn admit(&self, amount: usize) -> Result<Room<'_>, BlockError> {
-        self.shrink_if_stale();
-
-        let amount = amount.min(*self.sizes.start());
-        let permits = self.free.acquire_many(amount.try_into().expect("the smallest size is a small constant"));
-        let permits = timeout(QUEUE_BUDGETS * self.budget, permits).await;
-        permits.map_err(|_| BlockError::Queued { what: self.what })?.expect("the semaphore is never closed").forget();
-        Ok(Room { window: self, amount })
+    pub(super) async fn admit(&self, amount: usize) -> Result<Share<'_>, BlockError> {
+        // The path may have become slower since it was last measured.
+        if self.confirmed_at.lock().elapsed() > self.budget {
+            self.shrink();
+        }
+        let share = self.limiter.admit(amount.min(*self.sizes.start()));
+        timeout(QUEUE_BUDGETS * self.budget, share).await.map_err(|_| BlockError::Queued { what: self.what })
     }
 
     /// Adapts the size to a transfer that still has its room. A failure may be quick on any path, so it counts as late.
     pub(super) fn record(&self, amount: usize, took: Duration, has_succeeded: bool) {
-        let mut state = self.state.lock();
         // A window that is half empty shows nothing about a larger one.
-        let is_used = self.free() < state.size / 2;
+        let is_used = self.free() < self.limiter.limit() / 2;
         if !has_succeeded || took >= self.budget / FAST_DIVISOR {
-            state.size = *self.sizes.start();
+            self.shrink();
         } else if is_used {
-            state.size = (state.size + amount).min(*self.sizes.end());
-            state.confirmed = Instant::now();
+            *self.confirmed_at.lock() = Instant::now();
+            self.limiter.resize(|size| (size + amount).min(*self.sizes.end()));
         }
     }
 
-    /// The path may have become slower since it was last measured.
-    fn shrink_if_stale(&self) {
-        let mut state = self.state.lock();
-        if state.confirmed.elapsed() > self.budget {
-            state.size = *self.sizes.start();
-            self.match_permits_to_size(&mut state);
-        }
-    }
-
-    fn match_permits_to_size(&self, state: &mut State) {
-        if state.permits > state.size {
-            state.permits -= self.free.forget_permits(state.permits - state.size);
-        } else {
-            self.free.add_permits(state.size - state.permits);
-            state.permits = state.size;
-        }
-    }
-}
-
-impl Drop for Room<'_> {
-    fn drop(&mut self) {
-        let mut state = self.window.state.lock();
-        state.permits -= self.amount;
-        self.window.match_permits_to_size(&mut state);
+    fn shrink(&self) {
+        self.limiter.resize(|_| *self.sizes.start());
     }
 }
 
@@ -110,7 +70,7 @@ mod tests {
     use super::*;
     use futures::future::join_all;
     use std::cell::Cell;
-    use tokio::time::sleep;
+    use tokio::{sync::Semaphore, time::sleep};
 
     const MS: Duration = Duration::from_millis(1);
 

@@ -7,13 +7,11 @@
 //! Writes and staged reads call it around each large operation. See `docs/internals/slow-nodes.md` for all rules about
 //! slow and failed nodes.
 
+use crate::limits::limiter::{Limiter, Sample, Share};
 use parking_lot::Mutex;
 use quarry_fabric::{Activity, OperationError, Wait};
 use std::{ops::Range, sync::Arc, time::Duration};
-use tokio::{
-    sync::{Mutex as AsyncMutex, Notify},
-    time::Instant,
-};
+use tokio::time::Instant;
 
 /// Far above a round trip, so that the limit never leaves a link idle, and far below an attempt timeout.
 const QUEUE_TIME: Duration = Duration::from_millis(500);
@@ -37,19 +35,14 @@ pub(crate) struct Flow {
     pub(crate) activity: Arc<Activity>,
     /// The probes with which waiting writes have checked the node.
     pub(crate) probes: Activity,
+    limiter: Limiter,
     state: Mutex<State>,
-    /// Held by the first waiting operation, which keeps them in order.
-    queue: AsyncMutex<()>,
-    freed: Notify,
 }
 
 #[derive(Debug)]
 struct State {
-    limit: usize,
     /// What one operation moves in [`QUEUE_TIME`], including its wait behind others.
     part_bytes: usize,
-    in_flight: usize,
-    halved_at: Option<Instant>,
     pace: Option<Pace>,
 }
 
@@ -66,35 +59,20 @@ pub(crate) struct Pace {
 #[derive(Debug)]
 pub(crate) struct Operation<'a> {
     flow: &'a Flow,
-    bytes: usize,
-    /// The bytes in flight when it began, including its own.
-    queued: usize,
-    began: Instant,
+    share: Share<'a>,
 }
 
 impl Default for Flow {
     fn default() -> Self {
-        let state = Mutex::new(State {
-            limit: LIMIT_FIRST,
-            part_bytes: PART_BYTES_FIRST,
-            in_flight: 0,
-            halved_at: None,
-            pace: None,
-        });
-        Self {
-            activity: Arc::default(),
-            probes: Activity::default(),
-            state,
-            queue: AsyncMutex::default(),
-            freed: Notify::new(),
-        }
+        let state = Mutex::new(State { part_bytes: PART_BYTES_FIRST, pace: None });
+        Self { activity: Arc::default(), probes: Activity::default(), limiter: Limiter::new(LIMIT_FIRST), state }
     }
 }
 
 impl Flow {
     /// Cuts `range` into equal parts, one per operation.
     pub(crate) fn split(&self, range: Range<usize>) -> impl ExactSizeIterator<Item = Range<usize>> + use<> {
-        let wanted = (self.state.lock().limit / OPERATIONS_PER_LIMIT).max(OPERATION_BYTES_MIN);
+        let wanted = (self.limiter.limit() / OPERATIONS_PER_LIMIT).max(OPERATION_BYTES_MIN);
         let bytes = range.len().div_ceil((range.len() / wanted).max(1)).max(1);
         let end = range.end;
         range.step_by(bytes).map(move |start| start..end.min(start + bytes))
@@ -112,19 +90,11 @@ impl Flow {
     /// If nothing completes for a while, the operation starts in spite of the limit. On a dead path it then times out
     /// in the fabric. And a caller that has stopped polling its own operations cannot block the others.
     pub(crate) async fn admit(&self, bytes: usize, deadline: Instant) -> Operation<'_> {
-        let is_full = || {
-            let state = self.state.lock();
-            state.in_flight > 0 && state.in_flight + bytes > state.limit
-        };
-        let admitted = async {
-            let _first = self.queue.lock().await;
-            while is_full() {
-                self.freed.notified().await;
-            }
-            self.begin(bytes)
-        };
         let wait = Wait::until(deadline).or_stalled_for(2 * QUEUE_TIME);
-        wait.run(&self.activity, admitted).await.unwrap_or_else(|| self.begin(bytes))
+        match wait.run(&self.activity, self.limiter.admit(bytes)).await {
+            Some(share) => Operation { flow: self, share },
+            None => self.begin(bytes),
+        }
     }
 
     /// `None` until an operation has ended.
@@ -134,66 +104,38 @@ impl Flow {
 
     /// Counts an operation that does not wait for the limit.
     pub(crate) fn begin(&self, bytes: usize) -> Operation<'_> {
-        let mut state = self.state.lock();
-        state.in_flight += bytes;
-        Operation { flow: self, bytes, queued: state.in_flight, began: Instant::now() }
+        Operation { flow: self, share: self.limiter.begin(bytes) }
     }
 }
 
 impl Operation<'_> {
     /// Adapts the flow to an operation that has succeeded, or failed with `error`. Returns whether it was late.
     pub(crate) fn end(self, error: Option<&OperationError>) -> bool {
+        let Self { flow, share } = self;
         let now = Instant::now();
-        let took = now - self.began;
-        // The operation has waited behind the earlier ones, so its time covers all queued bytes.
-        let sample = took.mul_f64(f64::from(1 << 20) / self.queued.max(1) as f64);
-        let mut state = self.flow.state.lock();
-        let past = state.pace.map_or(sample, |pace| pace.per_mib);
+        let took = now - share.began;
+        let sample = |amount| Sample { amount, took, target: QUEUE_TIME };
+        let own_per_mib = took.mul_f64(f64::from(1 << 20) / share.queued.max(1) as f64);
+        let mut state = flow.state.lock();
+        let past = state.pace.map_or(own_per_mib, |pace| pace.per_mib);
         let per_mib = match error {
             None => {
-                state.limit = next_limit(state.limit, self.queued, took);
-                (past * PAST_WEIGHT + sample) / (PAST_WEIGHT + 1)
+                let bounds = |limit: usize| LIMIT_MIN.max(limit / 2)..=LIMIT_MAX.min(2 * limit);
+                flow.limiter.resize(|limit| sample(share.queued).fit(limit, bounds(limit)));
+                (past * PAST_WEIGHT + own_per_mib) / (PAST_WEIGHT + 1)
             }
             Some(OperationError::Deadline) => {
-                // Operations that time out together count once.
-                if state.halved_at.is_none_or(|at| at <= self.began) {
-                    state.limit = (state.limit / 2).max(LIMIT_MIN);
-                    state.halved_at = Some(now);
-                }
+                share.back_off(2, LIMIT_MIN);
                 // The operation would have taken even longer.
-                past.max(sample)
+                past.max(own_per_mib)
             }
             Some(_) => return false,
         };
-        state.part_bytes = next_part_bytes(state.part_bytes, self.bytes, took);
+        state.part_bytes = sample(share.amount).fit(state.part_bytes, PART_BYTES_MIN..=2 * share.amount);
         let is_late = took > QUEUE_TIME;
         state.pace = Some(Pace { per_mib, late_at: if is_late { Some(now) } else { None } });
         is_late
     }
-}
-
-impl Drop for Operation<'_> {
-    fn drop(&mut self) {
-        self.flow.state.lock().in_flight -= self.bytes;
-        self.flow.freed.notify_one();
-    }
-}
-
-/// The limit after `queued` bytes `took` this long. A quick operation never lowers it: its time may be all latency.
-fn next_limit(limit: usize, queued: usize, took: Duration) -> usize {
-    let lower_bound = if took > QUEUE_TIME { limit / 2 } else { limit };
-    fitting(queued, took).clamp(lower_bound, 2 * limit).clamp(LIMIT_MIN, LIMIT_MAX)
-}
-
-/// The size of parts after an operation of `bytes` `took` this long.
-fn next_part_bytes(current: usize, bytes: usize, took: Duration) -> usize {
-    let lower_bound = if took > QUEUE_TIME { PART_BYTES_MIN } else { current };
-    fitting(bytes, took).min(2 * bytes).max(lower_bound)
-}
-
-/// What moves in [`QUEUE_TIME`], if `bytes` `took` this long.
-fn fitting(bytes: usize, took: Duration) -> usize {
-    usize::try_from(bytes as u128 * QUEUE_TIME.as_nanos() / took.as_nanos().max(1)).unwrap_or(usize::MAX)
 }
 
 #[cfg(test)]
@@ -223,7 +165,7 @@ mod tests {
         for _ in 0..pages {
             join_all(flow.split(0..4 * MIB).map(operation)).await;
         }
-        (flow.state.lock().limit, began.elapsed().as_secs_f64())
+        (flow.limiter.limit(), began.elapsed().as_secs_f64())
     }
 
     #[tokio::test(start_paused = true)]
@@ -262,7 +204,7 @@ mod tests {
             let operations = [flow.begin(MIB), flow.begin(MIB)];
             advance(HOUR).await;
             assert_eq!(operations.map(|it| it.end(Some(&OperationError::Deadline))), [true; 2]);
-            assert_eq!(flow.state.lock().limit, limit);
+            assert_eq!(flow.limiter.limit(), limit);
         }
     }
 

@@ -1,7 +1,9 @@
-//! The deadlines of a call that consists of many steps. `resources` and `queues` limit what all calls use together.
+//! The limits of calls: `deadline` limits their time without progress, and `limiter` their work in flight. `resources`
+//! and `queues` hold what all calls about objects share.
 
+pub(crate) mod deadline;
+pub(crate) mod limiter;
 pub(crate) mod page_buffers;
-pub(crate) mod patience;
 pub(crate) mod queues;
 pub(crate) mod resources;
 
@@ -14,7 +16,7 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 const POLL_PAUSE_FIRST: Duration = Duration::from_millis(5);
 const POLL_PAUSE_MAX: Duration = Duration::from_millis(500);
 
-/// The time limits of one call. It is a value, so that the call's tasks can share it.
+/// The timeout and the end that the application has chosen for one call. Each step derives its deadline from them.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TimeLimit {
     step: Duration,
@@ -27,7 +29,7 @@ impl TimeLimit {
     pub(crate) fn new(options: &Options, timeout: Option<Duration>) -> Self {
         let scoped = scoped_deadline();
         let usual = if scoped.is_some() { TIMEOUT_MAX } else { options.timeout };
-        Self { step: timeout.unwrap_or(usual), end: scoped.into_iter().chain(options.until).min() }
+        Self { step: timeout.unwrap_or(usual).min(TIMEOUT_MAX), end: scoped.into_iter().chain(options.until).min() }
     }
 
     /// The deadline of a step that begins now.
@@ -35,19 +37,9 @@ impl TimeLimit {
         self.after(self.step)
     }
 
-    /// The deadline of a step that began `at`.
-    pub(crate) fn step_from(self, at: Instant) -> Instant {
-        self.extend(at, self.step.min(TIMEOUT_MAX))
-    }
-
     /// The end of the whole call.
     pub(crate) fn end(self) -> Instant {
         self.after(TIMEOUT_MAX)
-    }
-
-    /// `deadline` moved by `period`, but not beyond the end of the call.
-    pub(crate) fn extend(self, deadline: Instant, period: Duration) -> Instant {
-        self.end.map_or(deadline + period, |end| end.min(deadline + period))
     }
 
     /// The instant `period` from now, or the end of the call if that is earlier.
@@ -76,6 +68,5 @@ mod tests {
         assert_eq!([usual, endless, scoped].map(|limit| (limit.step() - began).as_secs()), [3, 9, 8]);
         tokio::time::advance(4 * second).await;
         assert_eq!([usual, endless, scoped].map(|limit| (limit.step() - began).as_secs()), [7, 9, 8]);
-        assert_eq!([usual, endless, scoped].map(|limit| (limit.step_from(began) - began).as_secs()), [3, 9, 8]);
     }
 }

@@ -6,14 +6,15 @@
 //!
 //! Puts, parts and deletes take a `Permit` from a queue of their namespace before they call the shard.
 
-use crate::{error::CallError, limits::TimeLimit};
-use parking_lot::Mutex;
-use quarry_wire::object::OBJECTS_PER_CALL_MAX;
-use std::{pin::pin, time::Duration};
-use tokio::{
-    sync::Semaphore,
-    time::{Instant, timeout_at},
+use super::{
+    deadline::Deadline,
+    limiter::{Limiter, Share},
 };
+use crate::error::CallError;
+use quarry_fabric::Activity;
+use quarry_wire::object::OBJECTS_PER_CALL_MAX;
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// Small, so that a shard answers the first calls of many clients within one attempt timeout. Quick replies double the
 /// limit each round trip.
@@ -36,109 +37,73 @@ impl Queues {
     }
 }
 
-/// A FIFO queue with an adaptive limit.
 #[derive(Debug)]
 pub(crate) struct CommandQueue {
-    permits: Semaphore,
-    window: Mutex<Window>,
+    limiter: Limiter,
+    answers: Activity,
     attempt_timeout: Duration,
-}
-
-/// Invariant: the free and the held permits add up to `limit + excess`.
-#[derive(Debug)]
-struct Window {
-    limit: usize,
-    /// The permits to withhold as calls end, because the limit has shrunk.
-    excess: usize,
-    shrunk_at: Instant,
-    answered_at: Instant,
 }
 
 /// The right to have one command in flight.
 #[derive(Debug)]
 pub(crate) struct Permit<'a> {
     queue: &'a CommandQueue,
-    began: Instant,
-    is_answered: bool,
+    share: Share<'a>,
 }
 
 impl CommandQueue {
     fn new(attempt_timeout: Duration) -> Self {
-        let now = Instant::now();
-        let window = Window { limit: LIMIT_FIRST, excess: 0, shrunk_at: now, answered_at: now };
-        Self { permits: Semaphore::new(LIMIT_FIRST), window: Mutex::new(window), attempt_timeout }
+        Self { limiter: Limiter::new(LIMIT_FIRST), answers: Activity::default(), attempt_timeout }
     }
 
-    /// Waits for a permit. The wait up to the last answer to another call is added to `deadline`.
-    pub(crate) async fn take(&self, limit: TimeLimit, deadline: &mut Instant) -> Result<Permit<'_>, CallError> {
-        let began = Instant::now();
-        let original = *deadline;
-        let mut permit = pin!(self.permits.acquire());
-        loop {
-            let result = timeout_at(*deadline, &mut permit).await;
-            *deadline = limit.extend(original, self.window.lock().answered_at.saturating_duration_since(began));
-            if let Ok(permit) = result {
-                permit.expect("the semaphore is never closed").forget();
-                return Ok(Permit { queue: self, began: Instant::now(), is_answered: false });
-            }
-            if Instant::now() >= *deadline {
-                return Err(CallError::Deadline { last: "waiting for the shard to answer earlier calls".to_owned() });
-            }
+    /// Waits for a permit, for as long as other calls are answered.
+    pub(crate) async fn take(&self, deadline: &Deadline) -> Result<Permit<'_>, CallError> {
+        match deadline.in_queue(Duration::ZERO, || self.answers.last_completion(), self.limiter.admit(1)).await {
+            Some(share) => Ok(Permit { queue: self, share }),
+            None => Err(CallError::Deadline { last: "waiting for the shard to answer earlier calls".to_owned() }),
         }
     }
 }
 
 impl Permit<'_> {
-    /// Returns the permit with the result of its call.
-    pub(crate) fn end<T>(mut self, result: Result<T, CallError>) -> Result<T, CallError> {
-        self.is_answered = result.is_ok();
+    /// Returns the permit with the result of its call. A quick answer raises a limit that is used up.
+    pub(crate) fn end<T>(self, result: Result<T, CallError>) -> Result<T, CallError> {
+        let CommandQueue { limiter, answers, attempt_timeout } = self.queue;
+        if result.is_ok() {
+            answers.record();
+            if self.share.began.elapsed() < *attempt_timeout / 6 && limiter.free() == 0 {
+                limiter.resize(|limit| LIMIT_MAX.min(limit + 1));
+            }
+        }
         result
     }
 
     /// Ignores the time so far, which the shard has spent waiting for an unavailable origin.
     pub(crate) fn restart_clock(&mut self) {
-        self.began = Instant::now();
+        self.share.began = Instant::now();
     }
 }
 
+/// A late call lowers the limit, even if it is cancelled.
 impl Drop for Permit<'_> {
     fn drop(&mut self) {
-        let CommandQueue { permits, window, attempt_timeout } = self.queue;
-        let now = Instant::now();
-        let mut window = window.lock();
-        let took = now - self.began;
-        let mut freed = 1;
-        if self.is_answered {
-            window.answered_at = now;
-        }
-        // The calls that began under an earlier limit say nothing about this one.
-        if took > *attempt_timeout / 2 && self.began >= window.shrunk_at {
+        let took = self.share.began.elapsed();
+        if took >= self.queue.attempt_timeout {
             // A call that has timed out shows that half would still be too many.
-            let limit = (window.limit / if took < *attempt_timeout { 2 } else { 8 }).max(LIMIT_MIN);
-            window.excess += window.limit - limit;
-            window.limit = limit;
-            window.shrunk_at = now;
-            window.excess -= permits.forget_permits(window.excess);
-        } else if self.is_answered
-            && took < *attempt_timeout / 6
-            && permits.available_permits() == 0
-            && window.limit < LIMIT_MAX
-        {
-            window.limit += 1;
-            freed += 1;
+            self.share.back_off(8, LIMIT_MIN);
+        } else if took > self.queue.attempt_timeout / 2 {
+            self.share.back_off(2, LIMIT_MIN);
         }
-        let withheld = window.excess.min(freed);
-        window.excess -= withheld;
-        permits.add_permits(freed - withheld);
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::options::Options;
+    use crate::{config::options::Options, limits::TimeLimit};
     use futures::future::join_all;
-    use tokio::time::sleep_until;
+    use parking_lot::Mutex;
+    use tokio::time::{sleep_until, timeout_at};
 
     /// Runs 1,500 calls from each client at once, against a shard that serves attempts in order at `cost` each, also
     /// abandoned ones. Returns the calls that succeeded, the attempts, and the last limit.
@@ -146,15 +111,15 @@ mod tests {
         let options = Options::default();
         let (limit, shard) = (TimeLimit::new(&options, None), Mutex::new((Instant::now(), 0)));
         let call = async |queue: &CommandQueue| {
-            let mut deadline = limit.step();
-            let permit = queue.take(limit, &mut deadline).await?;
-            while Instant::now() < deadline {
+            let deadline = Deadline::moving(limit);
+            let permit = queue.take(&deadline).await?;
+            while !deadline.left().is_zero() {
                 let served_at = {
                     let mut shard = shard.lock();
                     *shard = (shard.0.max(Instant::now()) + cost, shard.1 + 1);
                     shard.0
                 };
-                let until = deadline.min(Instant::now() + options.attempt_timeout);
+                let until = deadline.at().min(Instant::now() + options.attempt_timeout);
                 if timeout_at(until, sleep_until(served_at)).await.is_ok() {
                     return permit.end(Ok(()));
                 }
@@ -163,8 +128,8 @@ mod tests {
         };
         let queues: Vec<_> = (0..clients).map(|_| CommandQueue::new(options.attempt_timeout)).collect();
         let results = join_all((0..1500 * clients).map(|index| call(&queues[index % clients]))).await;
-        let last = queues[0].window.lock().limit;
-        assert_eq!(queues[0].permits.available_permits(), last);
+        let last = queues[0].limiter.limit();
+        assert_eq!(queues[0].limiter.free(), last);
         (results.iter().flatten().count(), shard.into_inner().1, last)
     }
 

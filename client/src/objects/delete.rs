@@ -15,7 +15,11 @@ use super::{
     run::names::{is_marker, is_of_other_step},
     types::{Deletion, ObjectStat, PrefixDeletion, Record},
 };
-use crate::{boxed, error::CallError, limits::poll_pause};
+use crate::{
+    boxed,
+    error::CallError,
+    limits::{deadline::Deadline, poll_pause},
+};
 use quarry_proto::v1;
 use quarry_wire::object::{ObjectKey, UploadState};
 use std::collections::BTreeMap;
@@ -145,9 +149,9 @@ fn check_origin_delete(objects: &Objects, stat: ObjectStat) -> Result<v1::Origin
 /// Sends one delete, and waits for its tombstone to end.
 async fn delete_once(objects: &Objects, key: ObjectKey, target: Target<'_>) -> Result<Deletion, ObjectError> {
     let shards = objects.shards();
-    let limit = objects.limit()?;
-    let mut deadline = limit.step();
-    let permit = shards.queues.changes.take(limit, &mut deadline).await?;
+    let deadline = Deadline::moving(objects.limit()?);
+    let permit = shards.queues.changes.take(&deadline).await?;
+    let deadline = deadline.at();
     let began = Instant::now();
     let result = permit.end(shards.delete(&key, target, deadline).await);
     let deleted = match result {

@@ -7,7 +7,7 @@ use super::{
     check::check_payload,
     staged::{Partial, Staged, StagedReader},
 };
-use crate::{endpoints::buffers::Buffer, limits::patience::Patience, session::retry::Fault};
+use crate::{endpoints::buffers::Buffer, limits::deadline::Deadline, session::retry::Fault};
 use bytes::Bytes;
 use quarry_fabric::{Activity, Wait};
 use quarry_proto::v1;
@@ -54,22 +54,22 @@ pub(crate) enum StreamError {
 /// Waits for the messages of one reply.
 pub(crate) struct Receiver<'a> {
     reader: &'a StagedReader,
-    patience: &'a Patience,
-    /// The limit for each message, besides that of `patience`.
+    deadline: &'a Deadline,
+    /// The limit for each message, besides that of `deadline`.
     wait: Wait,
     /// The other streams from the node. They share one connection, so a message may wait behind their bytes.
     connection: Arc<Activity>,
 }
 
 impl<'a> Receiver<'a> {
-    pub(crate) fn new(reader: &'a StagedReader, node: NodeId, patience: &'a Patience, wait: Wait) -> Self {
-        Self { reader, patience, wait, connection: reader.traffic.streams_from(node) }
+    pub(crate) fn new(reader: &'a StagedReader, node: NodeId, deadline: &'a Deadline, wait: Wait) -> Self {
+        Self { reader, deadline, wait, connection: reader.traffic.streams_from(node) }
     }
 
     /// Awaits the beginning of the reply, or one of its messages.
     pub(crate) async fn wait_for<T>(&self, step: impl Future<Output = Result<T, Fault>>) -> Result<T, Fault> {
         let step = pin!(step);
-        let step = self.patience.behind(&self.connection, step);
+        let step = self.deadline.behind(&self.connection, step);
         self.wait.restarted().run(&self.connection, step).await.flatten().unwrap_or(Err(Fault::TimedOut))
     }
 
@@ -81,7 +81,7 @@ impl<'a> Receiver<'a> {
                 return Ok(part);
             }
             self.reader.traffic.record_notice();
-            self.reader.record_progress(self.patience);
+            self.reader.record_progress(self.deadline);
         }
     }
 
@@ -113,7 +113,7 @@ impl<'a> Receiver<'a> {
                 None => partial.streamed.extend_from_slice(&chunk),
             }
             partial.done += chunk.len();
-            self.reader.record_progress(self.patience);
+            self.reader.record_progress(self.deadline);
 
             let Some(part) = self.next(&mut parts).await.map_err(StreamError::Broken)? else { break };
             chunk = part.into_chunk();

@@ -9,11 +9,10 @@ use super::{
     pending::{Payload, PendingPut},
     pipeline::{PutGroup, PutPipeline},
     pool_key::SlabPoolKey,
-    progress::PageClock,
     slab::Reservation,
     slab_pool::{Demand, SlabPool},
 };
-use crate::{error::PutError, types::PutMode, write::put_options::Terms};
+use crate::{error::PutError, limits::deadline::Deadline, types::PutMode, write::put_options::Terms};
 use bytes::Bytes;
 use quarry_fabric::SoleSpan;
 use quarry_wire::{frame::header_bytes, ids::NamespaceId, key::Key};
@@ -77,40 +76,40 @@ impl Writer {
     }
 
     /// Makes one attempt to create the page, whose payload has the checksum `crc`. Zero `copies` selects the namespace's
-    /// number. Waiting behind pages that advance moves the deadline of `clock`.
+    /// number. Waiting behind pages that advance moves `deadline`.
     pub(crate) async fn put_page(
         &self,
         namespace: NamespaceId,
         copies: u8,
         memory: PageMemory,
         crc: u32,
-        clock: &mut PageClock,
+        deadline: &Deadline,
     ) -> Result<(), PutError> {
         let (key, bytes, payload, placed) = match memory {
             PageMemory::Frame(frame) => (frame.key, frame.payload.len(), Payload::Placed, Some(frame.memory.into())),
             PageMemory::Lent(key, payload) => (key, payload.len(), Payload::Lent(payload.into()), None),
         };
-        self.endpoints.ready(clock.deadline).await?;
+        self.endpoints.ready(deadline.at()).await?;
         let pool = self.pools.get(self.page_pool(namespace, copies, &key, bytes));
-        let admitted = pool.throttle.admit_page(pool.key.slot_size.into(), pool.progress(), clock).await;
+        let admitted = pool.throttle.admit_page(pool.key.slot_size as usize, pool.progress(), deadline).await;
 
         let began = Instant::now();
         let mut demand = Demand::new(&pool, 1);
-        let reservation = self.reserve_slot(&pool, &mut demand, clock).await;
+        let reservation = self.reserve_slot(&pool, &mut demand, deadline).await;
         self.session.counters.awaiting_slab.add(began.elapsed());
         let reservation = reservation?;
         let slab = Arc::clone(&reservation.slab);
 
         let page = PendingPut::new(self.versions.next(), 0, key, payload, bytes as u64, PutMode::Create);
         let page = PendingPut { crc: Some(crc), ..page };
-        let pipeline = PutPipeline { overtime: Some(clock.end()), ..self.pipeline(&pool, clock.deadline) };
+        let pipeline = PutPipeline { overtime: Some(deadline.end()), ..self.pipeline(&pool, deadline.at()) };
         let result = Box::pin(pipeline.run_page(reservation, page, placed)).await;
 
         // The wait for the slot counts, so that each of many writers has only one page in the shard's queue.
         admitted.record(began.elapsed());
         if result.is_err() && slab.awaited_at().is_some() {
-            // Patience with a holder must not take the time for turning to others.
-            clock.restart_once();
+            // Waiting for a holder must not take the time for turning to others.
+            deadline.record_setback();
         }
         result
     }
@@ -120,19 +119,19 @@ impl Writer {
         &self,
         pool: &Arc<SlabPool>,
         demand: &mut Demand,
-        clock: &mut PageClock,
+        deadline: &Deadline,
     ) -> Result<Reservation, PutError> {
-        let wait = clock.begin_wait();
+        let wait = deadline.begin_wait();
         loop {
-            let deadline = clock.deadline;
-            let reserved = pool.reserve(&self.pools, demand, deadline).await;
-            clock.credit(wait, pool.progress());
+            let until = deadline.at();
+            let reserved = pool.reserve(&self.pools, demand, until).await;
+            deadline.credit(wait, pool.progress().last_for(deadline));
             match reserved {
                 // The next attempt takes the pool of the key's new shard.
                 Err(_) if self.session.control.shards() != pool.key.shards => {
                     return Err(PutError::Deadline { last: "the number of shards has changed".to_owned() });
                 }
-                Err(_) if (deadline..clock.deadline).contains(&Instant::now()) => {}
+                Err(_) if (until..deadline.at()).contains(&Instant::now()) => {}
                 reserved => return reserved,
             }
         }

@@ -7,40 +7,36 @@
 //! left. If the pool is stuck, pages and one value finally start in spite of the limit, so that their own attempt names
 //! the cause.
 
-use super::progress::{PageClock, PoolProgress};
+use super::progress::PoolProgress;
+use crate::limits::{
+    deadline::Deadline,
+    limiter::{Limiter, Sample, Share},
+};
 use futures::poll;
 use parking_lot::Mutex;
 use std::{pin::pin, task::Poll, time::Duration};
-use tokio::{
-    sync::{Mutex as AsyncMutex, Notify},
-    time::{Instant, timeout_at},
-};
+use tokio::time::{Instant, timeout_at};
 
 /// Small, so that the first puts of many clients end in time. Quick puts double the limit each round trip.
-const LIMIT_FIRST: u64 = 4 << 20;
+const LIMIT_FIRST: usize = 4 << 20;
 /// Pages can begin with more, because they also queue at their shard.
-const PAGE_LIMIT_FIRST: u64 = 16 << 20;
+const PAGE_LIMIT_FIRST: usize = 16 << 20;
 /// Fewer bytes are slow because of a latency, which waiting does not shorten.
-const LIMIT_MIN: u64 = 1 << 20;
+const LIMIT_MIN: usize = 1 << 20;
 /// The target time of pages, and the longest of values.
 const TARGET_MAX: Duration = Duration::from_secs(2);
 /// The target time of a value is 1/N of its timeout. Every put keeps at least that part for its attempt.
 const TIMEOUT_PARTS: u32 = 8;
 
-/// A FIFO queue with an adaptive limit of bytes.
 #[derive(Debug)]
 pub(crate) struct Throttle {
+    limiter: Limiter,
     state: Mutex<State>,
-    /// Held by the first waiting put, which keeps them in order.
-    queue: AsyncMutex<()>,
-    freed: Notify,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct State {
-    limit: u64,
-    in_flight: u64,
-    /// How long a put is expected to take under this limit.
+    /// How long a put is expected to take under the current limit.
     expected: Duration,
     /// When the last put began.
     began_at: Option<Instant>,
@@ -50,9 +46,7 @@ struct State {
 #[derive(Debug)]
 pub(crate) struct Admitted<'a> {
     throttle: &'a Throttle,
-    bytes: u64,
-    /// The bytes in flight when it began, including its own.
-    queued: u64,
+    share: Share<'a>,
     target: Duration,
     slowest: Mutex<Option<Duration>>,
 }
@@ -60,14 +54,13 @@ pub(crate) struct Admitted<'a> {
 impl Throttle {
     pub(crate) fn new(is_for_pages: bool) -> Self {
         let limit = if is_for_pages { PAGE_LIMIT_FIRST } else { LIMIT_FIRST };
-        let state = Mutex::new(State { limit, in_flight: 0, expected: Duration::ZERO, began_at: None });
-        Self { state, queue: AsyncMutex::default(), freed: Notify::new() }
+        Self { limiter: Limiter::rounded(limit), state: Mutex::default() }
     }
 
     /// Waits until values of `bytes` may start. Returns `None` if they are shed.
     pub(crate) async fn admit_values(
         &self,
-        bytes: u64,
+        bytes: usize,
         progress: &PoolProgress,
         deadline: Instant,
     ) -> Option<Admitted<'_>> {
@@ -76,7 +69,7 @@ impl Throttle {
         let target = part.min(TARGET_MAX);
         let last_start = || deadline - (self.state.lock().expected * 3 / 2 + part).min(time - part);
 
-        let mut turn = pin!(self.turn(bytes, target));
+        let mut turn = pin!(async { self.start(self.limiter.admit(bytes).await, target) });
         if let Poll::Ready(admitted) = poll!(&mut turn) {
             return Some(admitted);
         }
@@ -89,46 +82,23 @@ impl Throttle {
 
         // Only one put passes a stuck pool, because it may merely be very slow.
         let active_at = progress.last().max(self.state.lock().began_at);
-        if active_at.is_some_and(|at| at.elapsed() < time - part) { None } else { Some(self.begin(bytes, target)) }
+        let is_stuck = active_at.is_none_or(|at| at.elapsed() >= time - part);
+        if is_stuck { Some(self.start(self.limiter.begin(bytes), target)) } else { None }
     }
 
     /// Waits until a page of `bytes` may start. A repeated one has had its turn.
-    pub(crate) async fn admit_page(&self, bytes: u64, progress: &PoolProgress, clock: &mut PageClock) -> Admitted<'_> {
-        if clock.is_retry {
-            return self.begin(bytes, TARGET_MAX);
+    pub(crate) async fn admit_page(&self, bytes: usize, progress: &PoolProgress, deadline: &Deadline) -> Admitted<'_> {
+        let mut share = None;
+        if !deadline.has_failed() {
+            let margin = deadline.left() / TIMEOUT_PARTS;
+            share = deadline.in_queue(margin, || progress.last(), self.limiter.admit(bytes)).await;
         }
-        let wait = clock.begin_wait();
-        let needed = (clock.deadline - Instant::now()) / TIMEOUT_PARTS;
-        let mut turn = pin!(self.turn(bytes, TARGET_MAX));
-        loop {
-            let admitted = timeout_at(clock.deadline - needed, &mut turn).await;
-            clock.credit(wait, progress);
-            match admitted {
-                Ok(admitted) => return admitted,
-                Err(_) if Instant::now() >= clock.deadline - needed => return self.begin(bytes, TARGET_MAX),
-                Err(_) => {}
-            }
-        }
+        self.start(share.unwrap_or_else(|| self.limiter.begin(bytes)), TARGET_MAX)
     }
 
-    /// The limit is rounded to whole puts, and at least one.
-    async fn turn(&self, bytes: u64, target: Duration) -> Admitted<'_> {
-        let is_full = || {
-            let state = self.state.lock();
-            state.in_flight > 0 && state.in_flight + bytes / 2 > state.limit
-        };
-        let _first = self.queue.lock().await;
-        while is_full() {
-            self.freed.notified().await;
-        }
-        self.begin(bytes, target)
-    }
-
-    fn begin(&self, bytes: u64, target: Duration) -> Admitted<'_> {
-        let mut state = self.state.lock();
-        state.in_flight += bytes;
-        state.began_at = Some(Instant::now());
-        Admitted { throttle: self, bytes, queued: state.in_flight, target, slowest: Mutex::default() }
+    fn start<'a>(&'a self, share: Share<'a>, target: Duration) -> Admitted<'a> {
+        self.state.lock().began_at = Some(Instant::now());
+        Admitted { throttle: self, share, target, slowest: Mutex::default() }
     }
 }
 
@@ -138,33 +108,21 @@ impl Admitted<'_> {
         let mut slowest = self.slowest.lock();
         *slowest = slowest.max(Some(took));
     }
-
-    /// Adapts the limit to the time that the put took, in which the bytes ahead of it were stored too.
-    fn adapt(&self, state: &mut State, took: Duration) {
-        let fitting = u128::from(self.queued) * self.target.as_nanos() / took.as_nanos().max(1);
-        let fitting = u64::try_from(fitting).unwrap_or(u64::MAX);
-        state.limit = if took > self.target {
-            fitting.max(LIMIT_MIN)
-        } else {
-            // A quick put never lowers the limit: its time may be all latency.
-            fitting.clamp(state.limit, state.limit.saturating_add(self.bytes))
-        };
-
-        // The estimate falls slowly, because a put that starts too late wastes what it has sent.
-        let expected = took.mul_f64((state.limit.max(self.bytes) as f64 / self.queued as f64).min(1.0));
-        state.expected = expected.max((3 * state.expected + expected) / 4);
-    }
 }
 
+/// Adapts the limit to the time that the put took.
 impl Drop for Admitted<'_> {
     fn drop(&mut self) {
-        let took = *self.slowest.get_mut();
-        let mut state = self.throttle.state.lock();
-        if let Some(took) = took {
-            self.adapt(&mut state, took);
-        }
-        state.in_flight -= self.bytes;
-        self.throttle.freed.notify_one();
+        let Some(took) = *self.slowest.get_mut() else { return };
+        let Throttle { limiter, state } = self.throttle;
+        let Share { amount: bytes, queued, .. } = self.share;
+        let sample = Sample { amount: queued, took, target: self.target };
+        limiter.resize(|limit| sample.fit(limit, LIMIT_MIN..=limit.saturating_add(bytes)));
+
+        // The estimate falls slowly, because a put that starts too late wastes what it has sent.
+        let expected = took.mul_f64((limiter.limit().max(bytes) as f64 / queued as f64).min(1.0));
+        let mut state = state.lock();
+        state.expected = expected.max((3 * state.expected + expected) / 4);
     }
 }
 
@@ -173,9 +131,9 @@ mod tests {
     use super::*;
     use crate::{config::options::Options, limits::TimeLimit};
     use futures::future::join_all;
-    use tokio::time::sleep;
+    use tokio::{sync::Mutex as AsyncMutex, time::sleep};
 
-    const MIB: u64 = 1 << 20;
+    const MIB: usize = 1 << 20;
     const TIMEOUT: Duration = Duration::from_secs(10);
 
     /// A pool before a disk of 10 MiB/s, which also writes what its writers have given up.
@@ -193,14 +151,14 @@ mod tests {
         async fn store(&self, admitted: Admitted<'_>) {
             let began = Instant::now();
             let _disk = self.disk.lock().await;
-            sleep(Duration::from_millis(100 * admitted.bytes / MIB)).await;
+            sleep(Duration::from_millis((100 * admitted.share.amount / MIB) as u64)).await;
             self.progress.record_stored(Instant::now());
             admitted.record(began.elapsed());
         }
     }
 
-    fn clock() -> PageClock {
-        PageClock::new(TimeLimit::new(&Options::default(), Some(TIMEOUT)))
+    fn page_deadline() -> Deadline {
+        Deadline::moving(TimeLimit::new(&Options::default(), Some(TIMEOUT)))
     }
 
     #[tokio::test(start_paused = true)]
@@ -222,9 +180,9 @@ mod tests {
     async fn pages_wait_beyond_their_timeout_while_the_pool_advances() {
         let (pool, began) = (Pool::new(), Instant::now());
         let put = async |_| {
-            let mut clock = clock();
-            pool.store(pool.throttle.admit_page(4 * MIB, &pool.progress, &mut clock).await).await;
-            assert!(Instant::now() + TIMEOUT / 2 < clock.deadline);
+            let deadline = page_deadline();
+            pool.store(pool.throttle.admit_page(4 * MIB, &pool.progress, &deadline).await).await;
+            assert!(Instant::now() + TIMEOUT / 2 < deadline.at());
         };
         join_all((0..150).map(put)).await;
         assert_eq!(began.elapsed().as_secs(), 60);
@@ -232,15 +190,15 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn pages_and_one_value_behind_a_stuck_put_start_before_their_deadline() {
-        let (pool, mut clock) = (Pool::new(), clock());
-        let deadline = clock.deadline;
-        let _stuck = pool.throttle.begin(LIMIT_FIRST, TARGET_MAX);
+        let (pool, of_page) = (Pool::new(), page_deadline());
+        let deadline = of_page.at();
+        let _stuck = pool.throttle.limiter.begin(LIMIT_FIRST);
         let (value, second, _page) = tokio::join!(
             biased;
             pool.throttle.admit_values(MIB, &pool.progress, deadline),
             pool.throttle.admit_values(MIB, &pool.progress, deadline),
-            pool.throttle.admit_page(MIB, &pool.progress, &mut clock),
+            pool.throttle.admit_page(MIB, &pool.progress, &of_page),
         );
-        assert!(value.is_some() && second.is_none() && Instant::now() < deadline && clock.deadline == deadline);
+        assert!(value.is_some() && second.is_none() && Instant::now() < deadline && of_page.at() == deadline);
     }
 }

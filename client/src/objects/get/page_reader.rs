@@ -10,7 +10,7 @@ use crate::{
     boxed,
     endpoints::buffers::Buffer,
     error::{CallError, GetError},
-    limits::{TimeLimit, patience::Patience},
+    limits::{TimeLimit, deadline::Deadline},
     metrics,
     objects::{
         Objects,
@@ -98,13 +98,13 @@ impl PageReader {
             return self.read_origin(etag, page, limit).await;
         }
         // The first pass waits for no holder, because the origin may have the object by now.
-        let patience = Patience::moving(limit);
+        let deadline = Deadline::moving(limit);
         let mut first_error = None;
         loop {
             let waits_for_holders = first_error.is_some();
             // A success, a failed call and a fabric error end the read. After any other error, the shard tells whether
             // the object was deleted, or can be read from the origin.
-            let error = match self.read_cluster(page, into, waits_for_holders, &patience).await {
+            let error = match self.read_cluster(page, into, waits_for_holders, &deadline).await {
                 // The second pass may be left too little time for a call to the shard, which is then not to blame.
                 Err(late @ ObjectError::Call(CallError::Unreachable { .. })) => return Err(first_error.unwrap_or(late)),
                 Err(error) if !matches!(error, ObjectError::Call(_) | ObjectError::Get(GetError::Fabric(_))) => error,
@@ -124,7 +124,7 @@ impl PageReader {
                 let etag = if current.cached { &etag } else { self.origin_etag.get_or_init(|| etag) };
                 return self.read_origin(etag, page, limit).await;
             }
-            if waits_for_holders || !error.is_retryable() || patience.left().is_zero() {
+            if waits_for_holders || !error.is_retryable() || deadline.left().is_zero() {
                 return Err(error);
             }
             first_error = Some(error);
@@ -153,7 +153,7 @@ impl PageReader {
         page: &PageRequest,
         into: &mut Option<Buffer>,
         waits_for_holders: bool,
-        patience: &Patience,
+        deadline: &Deadline,
     ) -> Result<PageBytes, ObjectError> {
         let key = &self.stat.key;
         let number = page.number;
@@ -162,10 +162,10 @@ impl PageReader {
             key: self.page_key(number),
             access: if self.objects.options.read_once { Access::Scan } else { page.access },
             range: if page.is_ranged { Some(page.wanted.clone()) } else { None },
-            located: if waits_for_holders { None } else { Box::pin(self.located(page, patience.deadline())).await },
+            located: if waits_for_holders { None } else { Box::pin(self.located(page, deadline.at())).await },
             waits_for_holders,
         };
-        match Box::pin(self.objects.shared.reader.get_page(get, into, patience)).await {
+        match Box::pin(self.objects.shared.reader.get_page(get, into, deadline)).await {
             Ok(Some(found)) => self.check_length(number, found),
             Ok(None) | Err(GetError::Lost { .. }) => Err(ObjectError::Lost { key: key.clone(), page: number }),
             Err(GetError::Waiting { holders }) => Err(ObjectError::Waiting { key: key.clone(), page: number, holders }),

@@ -8,6 +8,7 @@ use super::{Multipart, Part, check_number};
 use crate::{
     boxed,
     error::{CallError, untrusted},
+    limits::deadline::Deadline,
     objects::{
         error::{ObjectError, is_transient},
         put::{ledger::check_length, page_writer::PageWriter, read_back, session::PutSession, writer::ObjectWriter},
@@ -58,9 +59,9 @@ impl PartWriter {
         let pages = u32::try_from(length.unwrap_or(0).div_ceil(PAGE_PAYLOAD_BYTES)).expect("the length is limited");
         let pages = pages.max(PAGES_MIN);
         let Multipart { objects, session } = upload;
-        let limit = objects.limit()?;
-        let mut deadline = limit.step();
-        let permit = session.shards.queues.opens.take(limit, &mut deadline).await?;
+        let deadline = Deadline::moving(objects.limit()?);
+        let permit = session.shards.queues.opens.take(&deadline).await?;
+        let deadline = deadline.at();
         let call = |shard: ShardId| async move {
             let request = v1::BeginPartRequest { session: Some(session.message(shard)), pages };
             session.shards.control().call_leader(shard.0, rpc::begin_part(&request), deadline).await
@@ -158,9 +159,9 @@ impl PartWriter {
 
     async fn send_record(&self, part: &v1::PartInfo, comparison: Option<Comparison>) -> Result<Outcome, ObjectError> {
         let Multipart { objects, session } = &self.upload;
-        let limit = objects.limit()?;
-        let mut deadline = limit.step();
-        let permit = session.shards.queues.changes.take(limit, &mut deadline).await?;
+        let deadline = Deadline::moving(objects.limit()?);
+        let permit = session.shards.queues.changes.take(&deadline).await?;
+        let deadline = deadline.at();
         match permit.end(send_end(session, self.first_page, Some((part, comparison)), deadline).await) {
             Err(error) if is_transient(&error) => {
                 Err(ObjectError::Indeterminate { key: session.key.clone(), why: error.to_string() })

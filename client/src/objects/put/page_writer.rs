@@ -12,7 +12,7 @@ use super::{
 use crate::{
     checksum,
     error::{CallError, PutError},
-    limits::TimeLimit,
+    limits::{TimeLimit, deadline::Deadline},
     metrics,
     objects::{
         batch,
@@ -21,10 +21,7 @@ use crate::{
     },
     session::{calls::Scope, retry},
     shared::Shared,
-    write::{
-        page::{PageMemory, slot_bytes},
-        progress::PageClock,
-    },
+    write::page::{PageMemory, slot_bytes},
 };
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -35,6 +32,9 @@ use std::sync::{
 };
 use tokio::{task::JoinHandle, time::Instant};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
+
+/// A page that has advanced and still failed gets its timeout anew only once. Repeating that is no progress.
+const SETBACKS_MAX: u32 = 1;
 
 #[derive(Debug)]
 pub(crate) struct PageWriter {
@@ -171,14 +171,14 @@ impl PageWriter {
 
     /// Retries until the deadline, which starts anew after any progress.
     async fn store(&self, number: u32, source: &Source, limit: TimeLimit) -> Result<(), ObjectError> {
-        let mut clock = PageClock::new(limit);
+        let deadline = Deadline::moving(limit).with_setbacks(SETBACKS_MAX);
         let mut crc = None;
         let mut attempts = 0;
         let written_bytes = &self.shared.session.counters.written_bytes;
         loop {
             let written = written_bytes.read();
             let earlier_progress = *self.progress_at.lock();
-            let error = match self.attempt(number, source, &mut crc, &mut clock).await {
+            let error = match self.attempt(number, source, &mut crc, &deadline).await {
                 Ok(()) => break,
                 Err(error) => error,
             };
@@ -189,16 +189,16 @@ impl PageWriter {
             {
                 // After a failed holder, another one needs time of its own. A wait for space would only be repeated.
                 let lacks_space = matches!(error, ObjectError::Put(PutError::NoSpace { .. }));
-                clock.restart_at(if lacks_space { at } else { Instant::now() });
+                deadline.restart_at(if lacks_space { at } else { Instant::now() });
             }
             let pause = retry::pause(attempts);
             // On a congested link, no page may have finished although bytes still move.
             let is_congested =
                 matches!(error, ObjectError::Put(PutError::TooFewHolders { .. })) && written_bytes.read() > written;
-            if is_congested && Instant::now() + 2 * pause >= clock.deadline {
-                clock.restart_once();
+            if is_congested && deadline.left() <= 2 * pause {
+                deadline.record_setback();
             }
-            if !error.is_retryable() || Instant::now() + 2 * pause >= clock.deadline {
+            if !error.is_retryable() || deadline.left() <= 2 * pause {
                 return Err(self.with_first_failure(error));
             }
             self.first_failure.lock().get_or_insert_with(|| match error {
@@ -207,7 +207,7 @@ impl PageWriter {
             });
             self.shared.session.control.pause(pause).await;
             attempts += 1;
-            clock.is_retry = true;
+            deadline.record_failure();
         }
         self.ledger.lock().stored(number, crc.expect("the page was filled"));
         self.stored_bytes.fetch_add(source.len() as u64, Ordering::Relaxed);
@@ -225,9 +225,9 @@ impl PageWriter {
         number: u32,
         source: &Source,
         first_crc: &mut Option<u32>,
-        clock: &mut PageClock,
+        deadline: &Deadline,
     ) -> Result<(), ObjectError> {
-        let deadline = clock.deadline;
+        let until = deadline.at();
         let writer = &self.shared.writer;
         let PutSession { shards, key, version } = &self.session;
         if self.shared.session.is_closing() {
@@ -241,7 +241,7 @@ impl PageWriter {
             // The batch may outlive this put, and thus the caller's memory.
             let page = (key.to_key(), Bytes::copy_from_slice(bytes));
             *first_crc = Some(checksum::of(&page.1));
-            if shards.store_in_batch(&self.shared, self.copies, page, deadline).await {
+            if shards.store_in_batch(&self.shared, self.copies, page, until).await {
                 return Ok(());
             }
         }
@@ -250,17 +250,17 @@ impl PageWriter {
                 (PageMemory::Lent(key.to_key(), bytes.clone()), checksum::of(bytes))
             }
             Source::Memory(_) | Source::File { .. } => {
-                let frame = writer.reserve_page(key.to_key(), source.len(), deadline).await?;
-                let (frame, crc) = source.fill(frame, deadline).await?;
+                let frame = writer.reserve_page(key.to_key(), source.len(), until).await?;
+                let (frame, crc) = source.fill(frame, until).await?;
                 (PageMemory::Frame(frame), crc)
             }
         };
         if *first_crc.get_or_insert(crc) != crc {
             return Err(source::changed().into());
         }
-        match writer.put_page(shards.namespace, self.copies, memory, crc, clock).await {
+        match writer.put_page(shards.namespace, self.copies, memory, crc, deadline).await {
             Ok(()) => Ok(()),
-            Err(PutError::Exists { .. }) => Box::pin(self.confirm_stored(number, source, clock.deadline)).await,
+            Err(PutError::Exists { .. }) => Box::pin(self.confirm_stored(number, source, deadline.at())).await,
             // The shard accepts a page only while its object session is open.
             Err(PutError::CompareFailed { .. }) => Err(self.session.ended()),
             // No object exists without a publish, so this failure is definite for the user.

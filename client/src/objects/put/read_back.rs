@@ -4,7 +4,7 @@
 use super::session::PutSession;
 use crate::{
     error::GetError,
-    limits::patience::Patience,
+    limits::deadline::Deadline,
     read::{Access, PageGet},
     shared::Shared,
 };
@@ -27,5 +27,5 @@ pub(crate) async fn page(
         located: None,
         waits_for_holders: true,
     };
-    Ok(Box::pin(shared.reader.get_page(get, &mut None, &Patience::fixed(deadline))).await?.map(|page| page.bytes))
+    Ok(Box::pin(shared.reader.get_page(get, &mut None, &Deadline::fixed(deadline))).await?.map(|page| page.bytes))
 }

@@ -10,7 +10,7 @@
 use crate::{
     endpoints::buffers::Buffer,
     error::CallError,
-    limits::patience::Patience,
+    limits::deadline::Deadline,
     read::{
         check::CopyError,
         staged::{Partial, Staged, StagedRead, StagedReader},
@@ -47,7 +47,7 @@ pub(crate) struct PageRead<'a> {
     pub(crate) share: Duration,
     /// The end of its share of the whole call. A read by RDMA may outlast it, because it pauses for other holders.
     pub(crate) until: Instant,
-    pub(crate) patience: &'a Patience,
+    pub(crate) deadline: &'a Deadline,
 }
 
 impl PageRead<'_> {
@@ -85,12 +85,12 @@ impl PageRead<'_> {
         partial: &mut Partial,
         into: Option<&mut Buffer>,
     ) -> Result<Staged<Bytes>, CopyError> {
-        let (options, sent) = self.staged.begin(self.node, by_rdma, self.range.as_ref(), partial, self.patience);
+        let (options, sent) = self.staged.begin(self.node, by_rdma, self.range.as_ref(), partial, self.deadline);
         let request = v1::ReadPageRequest { name: Some((&self.page.name).into()), options: Some(options) };
         let request = with_timeout(request, self.until.min(Instant::now() + CALL_TIMEOUT_MAX));
         let open = |link| async move { control::journal(link).read_page(request).await };
         let wait = Wait::until(self.until).or_stalled_for(self.stall_timeout.min(self.share));
-        let receiver = Receiver::new(self.staged, self.node, self.patience, wait);
+        let receiver = Receiver::new(self.staged, self.node, self.deadline, wait);
         let stream =
             receiver.wait_for(Box::pin(self.control.open_stream(self.node, "ReadPage", self.until, open))).await;
         let mut stream = stream.map_err(|fault| self.unreachable(&fault))?;
@@ -114,7 +114,7 @@ impl PageRead<'_> {
             }
             // A dead fabric must leave the stream half of this holder's time.
             let stall_timeout = self.stall_timeout.min(self.share.min(self.until - Instant::now()) / 2);
-            let read = StagedRead { node: self.node, staged, sent, len, crc, patience: self.patience, stall_timeout };
+            let read = StagedRead { node: self.node, staged, sent, len, crc, deadline: self.deadline, stall_timeout };
             return Ok(self.staged.read(&read, partial, into).await);
         }
 

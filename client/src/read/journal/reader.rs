@@ -12,7 +12,7 @@ use crate::{
     checksum,
     endpoints::transfer_time,
     error::GetError,
-    limits::patience::Patience,
+    limits::deadline::Deadline,
     read::{
         check::CopyError,
         pending::{PendingGet, State, VerifiedValue, check_fit, final_error},
@@ -103,14 +103,14 @@ impl JournalReader {
         namespace: NamespaceId,
         gets: &mut [PendingGet],
         round: u32,
-        patience: &Patience,
+        deadline: &Deadline,
     ) -> bool {
         let unfinished: Vec<&mut PendingGet> = gets.iter_mut().filter(|get| !get.is_done()).collect();
-        if unfinished.is_empty() || patience.left().is_zero() {
+        if unfinished.is_empty() || deadline.left().is_zero() {
             return false;
         }
         let keys: Vec<Key> = unfinished.iter().map(|get| get.key.clone()).collect();
-        let located = locate(&self.session.control, namespace, &keys, patience.deadline()).await;
+        let located = locate(&self.session.control, namespace, &keys, deadline.at()).await;
         let mut reads = FuturesUnordered::new();
         for (get, located) in unfinished.into_iter().zip(located) {
             let Some(located) = readable(get, located) else { continue };
@@ -118,12 +118,12 @@ impl JournalReader {
                 reads.next().await;
             }
             let first = Choice::Numbered(self.rotation.fetch_add(1, Ordering::Relaxed));
-            reads.push(self.read(get, located, first, None, round, patience));
+            reads.push(self.read(get, located, first, None, round, deadline));
         }
         while reads.next().await.is_some() {}
         drop(reads);
         let pause = retry::pause(round).min(PAUSE_MAX);
-        let again = !gets.iter().all(PendingGet::is_done) && pause < patience.left();
+        let again = !gets.iter().all(PendingGet::is_done) && pause < deadline.left();
         if again {
             self.session.control.pause(pause).await;
         }
@@ -140,13 +140,11 @@ impl JournalReader {
         get: &mut PendingGet,
         known: Option<Located>,
         range: Option<Range<u64>>,
-        patience: &Patience,
+        deadline: &Deadline,
     ) {
         let located = match known {
             Some(known) => Some(Ok(Some(known))),
-            None => {
-                locate(&self.session.control, namespace, slice::from_ref(&get.key), patience.deadline()).await.pop()
-            }
+            None => locate(&self.session.control, namespace, slice::from_ref(&get.key), deadline.at()).await.pop(),
         };
         let is_wanted = |Located { status, .. }: &Located| match &range {
             Some(range) => range.end <= status.payload_bytes,
@@ -160,7 +158,7 @@ impl JournalReader {
             // All clients prefer the same holder, so that they share one read of its disk.
             let number = checksum::of(get.key.as_bytes()) as usize;
             let first = if range.is_some() { Choice::Numbered(number) } else { Choice::LeastBusy(number) };
-            self.read(get, located, first, range, 0, patience).await;
+            self.read(get, located, first, range, 0, deadline).await;
         }
     }
 
@@ -172,12 +170,12 @@ impl JournalReader {
         first: Choice,
         range: Option<Range<u64>>,
         round: u32,
-        patience: &Patience,
+        deadline: &Deadline,
     ) {
         let wanted_bytes = range.as_ref().map_or(located.status.payload_bytes, |range| range.end - range.start);
-        self.staged.prepare(wanted_bytes, patience.deadline()).await;
-        let permit = patience.behind(&self.staged.traffic.reads, self.window.acquire()).await;
-        if permit.is_none() || patience.left().is_zero() {
+        self.staged.prepare(wanted_bytes, deadline.at()).await;
+        let permit = deadline.behind(&self.staged.traffic.reads, self.window.acquire()).await;
+        if permit.is_none() || deadline.left().is_zero() {
             get.last.get_or_insert(CopyError::WindowFull);
             return;
         }
@@ -194,11 +192,11 @@ impl JournalReader {
             let now = Instant::now();
             // Each holder gets an equal share of the time.
             let holders = u32::try_from(untried.len() + 1).unwrap_or(u32::MAX);
-            let share = patience.left() / holders;
-            let until = now + patience.end().saturating_duration_since(now) / holders;
+            let share = deadline.left() / holders;
+            let until = now + deadline.end().saturating_duration_since(now) / holders;
             let staged = &self.staged;
             let range = range.clone();
-            let read = PageRead { control, staged, node: *node, page, range, stall_timeout, share, until, patience };
+            let read = PageRead { control, staged, node: *node, page, range, stall_timeout, share, until, deadline };
             let error = match read.read(&mut partial, get.into.as_mut().map(Scatter::single)).await {
                 Ok(None) => {
                     // The holder is slow. Another may continue, and no byte is sent twice.
@@ -230,7 +228,7 @@ impl JournalReader {
                 furthest = partial.done;
                 untried.push_back(holder);
             } else {
-                patience.record_failure();
+                deadline.record_failure();
             }
         }
         if corrupt == status.journaled.len() {

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     error::untrusted,
-    limits::{TimeLimit, patience::Patience},
+    limits::{TimeLimit, deadline::Deadline},
     objects::{
         error::ObjectError,
         requests::shards::key_bytes,
@@ -153,9 +153,9 @@ impl Origin<'_> {
             options: None,
         };
         let Range { start, end } = layout.page(page);
-        let patience = &Patience::moving(limit);
-        let read = &OriginRead { shared: self.shared, request, page_bytes: end - start, range, patience };
-        self.shared.reader.staged.prepare(read.wanted_bytes(), patience.deadline()).await;
+        let deadline = &Deadline::moving(limit);
+        let read = &OriginRead { shared: self.shared, request, page_bytes: end - start, range, deadline };
+        self.shared.reader.staged.prepare(read.wanted_bytes(), deadline.at()).await;
 
         let attempt = |node| async move {
             match read.read_from(node).await {
@@ -166,6 +166,6 @@ impl Origin<'_> {
             }
         };
         let item = rendezvous::item(self.namespace, key.as_ref(), Some(page));
-        Box::pin(ask_patiently(self.shared, item, patience, attempt)).await
+        Box::pin(ask_patiently(self.shared, item, deadline, attempt)).await
     }
 }

@@ -9,7 +9,7 @@
 use super::rendezvous;
 use crate::{
     error::CallError,
-    limits::patience::Patience,
+    limits::deadline::Deadline,
     objects::error::{ObjectError, OriginFailure},
     session::{retry, retry::Fault},
     shared::Shared,
@@ -49,17 +49,17 @@ pub(crate) async fn ask<T, F: Future<Output = Result<T, Miss>>>(
     deadline: Instant,
     attempt: impl Fn(NodeId) -> F,
 ) -> Result<T, ObjectError> {
-    ask_patiently(shared, item, &Patience::fixed(deadline), attempt).await
+    ask_patiently(shared, item, &Deadline::fixed(deadline), attempt).await
 }
 
-/// Like [`ask`], for attempts that record their progress in `patience`.
+/// Like [`ask`], for attempts that record their progress in `deadline`.
 pub(super) async fn ask_patiently<T, F: Future<Output = Result<T, Miss>>>(
     shared: &Shared,
     item: u64,
-    patience: &Patience,
+    deadline: &Deadline,
     attempt: impl Fn(NodeId) -> F,
 ) -> Result<T, ObjectError> {
-    let mut call = Failover { shared, patience, last: None };
+    let mut call = Failover { shared, deadline, last: None };
     let mut round = 0;
     loop {
         let nodes = call.candidates(item);
@@ -69,13 +69,13 @@ pub(super) async fn ask_patiently<T, F: Future<Output = Result<T, Miss>>>(
             Round::Overloaded(after) => after.max(pause),
             Round::Failed => pause,
         };
-        if 2 * pause >= patience.left() || shared.session.is_closing() {
+        if 2 * pause >= deadline.left() || shared.session.is_closing() {
             return Err(call.last.unwrap_or_else(no_live_node));
         }
         shared.session.control.pause(pause).await;
         if !matches!(call.last, Some(ObjectError::Origin(_))) {
             // The directory may know other nodes by now. The known ones can serve without it.
-            let until = patience.deadline().min(Instant::now() + shared.session.options.attempt_timeout);
+            let until = deadline.at().min(Instant::now() + shared.session.options.attempt_timeout);
             drop(shared.session.control.describe(until).await);
         }
         round += 1;
@@ -88,7 +88,7 @@ pub(crate) fn no_live_node() -> ObjectError {
 
 struct Failover<'a> {
     shared: &'a Shared,
-    patience: &'a Patience,
+    deadline: &'a Deadline,
     /// The most telling failure so far: the origin's, or else the last.
     last: Option<ObjectError>,
 }
@@ -122,7 +122,7 @@ impl Failover<'_> {
         let mut running = FuturesUnordered::new();
         let mut unanswered = Vec::new();
         loop {
-            let left = self.patience.left();
+            let left = self.deadline.left();
             // After the deadline, an attempt starts only if there is no failure to report yet.
             if let Some(node) = untried.next()
                 && (!left.is_zero() || self.last.is_none())
@@ -134,7 +134,7 @@ impl Failover<'_> {
             let finished = if untried.len() == 0 {
                 Some(running.next().await)
             } else {
-                self.patience.unless_stalled((left / 2).min(HEDGE_AFTER_MAX), running.next()).await
+                self.deadline.unless_stalled((left / 2).min(HEDGE_AFTER_MAX), running.next()).await
             };
             // A timeout starts the next node as a hedge. `None` means that all attempts have failed.
             let Some(finished) = finished else { continue };
@@ -158,7 +158,7 @@ impl Failover<'_> {
     /// Records a failed attempt, or returns its error if no retry can help.
     fn record(&mut self, node: NodeId, miss: Miss) -> Result<(), ObjectError> {
         tracing::debug!(%node, ?miss, "origin call failed");
-        self.patience.record_failure();
+        self.deadline.record_failure();
         let (error, is_final) = match miss {
             Miss::Final(error) => (error, true),
             Miss::Origin(failure) => {

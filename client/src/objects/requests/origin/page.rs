@@ -2,7 +2,7 @@
 
 use super::failover::Miss;
 use crate::{
-    limits::patience::Patience,
+    limits::deadline::Deadline,
     read::{
         PageBytes,
         staged::{Partial, Staged, StagedRead},
@@ -22,7 +22,7 @@ pub(super) struct OriginRead<'a> {
     pub(super) page_bytes: u64,
     /// Lies within the page. `None` for all of it.
     pub(super) range: Option<&'a Range<u64>>,
-    pub(super) patience: &'a Patience,
+    pub(super) deadline: &'a Deadline,
 }
 
 impl OriginRead<'_> {
@@ -53,15 +53,15 @@ impl OriginRead<'_> {
 
     /// Requests the bytes that `partial` lacks.
     async fn attempt(&self, node: NodeId, by_rdma: bool, partial: &mut Partial) -> Result<Staged<PageBytes>, Miss> {
-        let Self { shared, page_bytes, range, patience, .. } = *self;
+        let Self { shared, page_bytes, range, deadline, .. } = *self;
         let Shared { session, reader, .. } = shared;
-        let (options, sent) = reader.staged.begin(node, by_rdma, range, partial, patience);
+        let (options, sent) = reader.staged.begin(node, by_rdma, range, partial, deadline);
         let request = v1::ReadOriginRequest { options: Some(options), ..self.request.clone() };
-        let deadline = patience.deadline();
-        let open = |link| async move { control::origins(link).read_origin(with_timeout(request, deadline)).await };
-        let receiver = Receiver::new(&reader.staged, node, patience, patience.end().into());
+        let until = deadline.at();
+        let open = |link| async move { control::origins(link).read_origin(with_timeout(request, until)).await };
+        let receiver = Receiver::new(&reader.staged, node, deadline, deadline.end().into());
         let mut parts =
-            receiver.wait_for(Box::pin(session.control.open_stream(node, "ReadOrigin", deadline, open))).await?;
+            receiver.wait_for(Box::pin(session.control.open_stream(node, "ReadOrigin", until, open))).await?;
         let first = receiver.next(&mut parts).await?.unwrap_or_default();
         if let Some(failure) = first.failure {
             return Err(Miss::Origin(failure));
@@ -79,7 +79,7 @@ impl OriginRead<'_> {
                 return Ok(Staged::Failed);
             }
             let stall_timeout = session.options.attempt_timeout;
-            let read = StagedRead { node, staged, sent, len, crc, patience, stall_timeout };
+            let read = StagedRead { node, staged, sent, len, crc, deadline, stall_timeout };
             return Ok(reader.staged.read(&read, partial, None).await.map(verified));
         }
 

@@ -10,7 +10,7 @@ use std::{collections::BTreeSet, path::Path};
 const LAYERS: [(&str, &str); 3] = [
     (
         "client/src",
-        "gather checksum types error metrics stats config session endpoints limits read write shared namespace client \
+        "gather checksum types error metrics stats config session limits endpoints read write shared namespace client \
          objects blocks",
     ),
     (
