@@ -3,6 +3,7 @@
 
 mod clients;
 mod disks;
+mod links;
 mod logs;
 mod machines;
 mod names;

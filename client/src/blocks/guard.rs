@@ -180,6 +180,19 @@ impl Guard {
         self.client.shared().session.counters.failures.read()
     }
 
+    /// The bytes that the client's one-sided writes have moved so far.
+    pub(super) fn written_bytes(&self) -> u64 {
+        self.client.shared().session.counters.written_bytes.read()
+    }
+
+    /// Whether stores time out because the links are full, and not because of an outage. Probes also fail on full links,
+    /// so a silent node is no outage if any write has completed since `written_before`.
+    pub(super) fn is_only_congested(&self, written_before: u64) -> bool {
+        self.congestion.limit_kib().is_some()
+            && self.check(Route::Store).is_ok()
+            && (self.written_bytes() > written_before || self.client.silent_nodes().is_empty())
+    }
+
     /// Whether a value has a copy on a node that is not silent.
     pub(super) fn is_reachable(&self, value: &ValueLocation) -> bool {
         let silent = self.client.silent_nodes();

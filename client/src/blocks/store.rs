@@ -41,8 +41,24 @@ struct Job<'a> {
     unused: Vec<Manifest>,
 }
 
-/// Stores `blocks`: first their parts, then the heads of the complete ones.
+/// Stores `blocks`. Only a timeout reveals congested links, so the job that meets it goes on in small slices. Otherwise
+/// engines that start together would all time out together, and store nothing.
 pub(super) async fn store(guard: &Guard, index: &Index, uses: &Arc<Uses>, blocks: Vec<(Key, Vec<Bytes>)>) -> Outcome {
+    let was_congested = guard.congestion.limit_kib().is_some();
+    let written_before = guard.written_bytes();
+    let first = Box::pin(attempt(guard, index, uses, &blocks)).await;
+    if was_congested || first.error.is_none() || !guard.is_only_congested(written_before) {
+        return first;
+    }
+    let mut second = Box::pin(attempt(guard, index, uses, &blocks)).await;
+    for (ok, was_stored) in second.ok.iter_mut().zip(first.ok) {
+        *ok |= was_stored;
+    }
+    second
+}
+
+/// Writes the parts of the missing blocks, and then the heads of the complete ones.
+async fn attempt(guard: &Guard, index: &Index, uses: &Arc<Uses>, blocks: &[(Key, Vec<Bytes>)]) -> Outcome {
     let mut outcome = Outcome::misses(blocks.len());
     let Some(_turn) = outcome.check(guard.congestion.turn().await) else { return outcome };
     let keys: Vec<Key> = blocks.iter().map(|(key, _)| key.clone()).collect();
@@ -72,12 +88,12 @@ pub(super) async fn store(guard: &Guard, index: &Index, uses: &Arc<Uses>, blocks
 
 impl Job<'_> {
     /// Turns the valid blocks into values.
-    fn lay_out(&mut self, blocks: Vec<(Key, Vec<Bytes>)>) -> Vec<Block> {
+    fn lay_out(&mut self, blocks: &[(Key, Vec<Bytes>)]) -> Vec<Block> {
         let namespace = &self.index.namespace;
         let region_bytes = namespace.shared().session.control.view().read().region_bytes_min();
         let limit = whole_bytes_limit(region_bytes.unwrap_or(0), self.guard.congestion.limit_kib());
         let mut valid = Vec::with_capacity(blocks.len());
-        for (position, (key, buffers)) in blocks.into_iter().enumerate() {
+        for (position, (key, buffers)) in blocks.iter().cloned().enumerate() {
             let values = Values::new(key, namespace.next_version(), buffers, limit);
             valid.extend(self.outcome.check(values).map(|values| Block { position, values, old: None }));
         }

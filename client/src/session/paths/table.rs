@@ -191,9 +191,13 @@ impl PathTable {
     }
 
     /// Admits slow nodes to grants at once, and failing ones after the shortest backoff.
-    pub(super) fn relax_writes(&mut self, now: Instant) {
+    ///
+    /// With `excuses_first`, a node that has failed only once also returns at once. Its write may only have missed a
+    /// budget on a full link, and the backoff would cost the next store its budget too.
+    pub(super) fn relax_writes(&mut self, excuses_first: bool, now: Instant) {
         for (_, it) in self.failing.iter_mut().filter(|((_, of), _)| *of == Direction::Write) {
-            it.until = it.until.min(it.last + WRITE_BACKOFF.first);
+            let until = if excuses_first && it.count == 1 { now } else { it.last + WRITE_BACKOFF.first };
+            it.until = it.until.min(until);
         }
         for (_, it) in self.slow.iter_mut().filter(|((_, of), _)| *of == Direction::Write) {
             it.until = it.until.min(now);
@@ -323,10 +327,20 @@ mod tests {
         assert!(is_avoided(&table, 8_999) && !is_avoided(&table, 9_000) && table.avoided(Read, at(5_000)).is_empty());
         assert_eq!(table.faults(at(9_000)), Some([(NODE, PathFault::NoWrites)].into()));
         assert_eq!(table.faults(at(15_000)), None, "a fault that does not recur expires");
-        table.relax_writes(at(5_003));
+        table.relax_writes(true, at(5_003));
         assert!(is_avoided(&table, 6_999) && !is_avoided(&table, 7_000));
         table.record_success(NODE, Write, at(7_000));
         assert_eq!(table.faults(at(7_000)), None);
+    }
+
+    #[test]
+    fn an_engine_that_lacks_nodes_returns_at_once_to_one_that_has_failed_only_once() {
+        let (mut table, at) = (PathTable::default(), clock());
+        for (ms, excuses_first, is_avoided) in [(0, false, true), (10, true, false), (1_000, true, true)] {
+            table.record_failure(NODE, Write, at(ms));
+            table.relax_writes(excuses_first, at(ms));
+            assert_eq!(table.avoided(Write, at(ms)).contains(&NODE), is_avoided, "{ms}");
+        }
     }
 
     #[test]

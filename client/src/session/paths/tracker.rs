@@ -110,7 +110,7 @@ impl Paths {
 
     /// Shortens the backoff of writes, because the other nodes do not suffice for a grant.
     pub(crate) fn relax_writes(&self) {
-        self.table.lock().relax_writes(Instant::now());
+        self.table.lock().relax_writes(self.limits().is_some(), Instant::now());
     }
 
     /// Has `node` probed, unless a probe is running or has just ended.
