@@ -7,7 +7,7 @@ use crate::{
 };
 use futures::future::join_all;
 use quarry_client::{ObjectOptions, Options, UploadMode};
-use quarry_tests::{Member, Signal, calls, strace::Strace};
+use quarry_tests::{Member, Signal, calls, soon, strace::Strace};
 use std::time::Duration;
 use tokio::time::timeout;
 
@@ -17,12 +17,12 @@ async fn delay_syncs(rig: &Rig, node: Member, delay: &str) -> Strace {
 }
 
 #[tokio::test]
-async fn ranks_wait_beyond_their_timeout_for_a_slow_disk_and_send_each_copy_once() {
+async fn ranks_wait_beyond_their_timeout_for_a_slow_disk_send_each_copy_once_and_let_another_team_pass() {
     // The memory holds a third of the save.
     let change =
         |spec: &mut quarry_tests::LocalSpec| (spec.region_bytes, spec.node_silence_ms) = (vec![64 << 20], 120_000);
     let rig = Setup { change, ..Setup::default() }.start().await;
-    let site = rig.site(Backend::Folder).await;
+    let (site, other_team) = tokio::join!(rig.site(Backend::Folder), rig.site(Backend::Folder));
     let bytes = content("rank", 4 * PAGE);
     let ranks = join_all((0..12).map(|_| rig.cluster.client_with(Options::default()))).await;
     let _strace = delay_syncs(&rig, FIRST, "750ms").await;
@@ -31,13 +31,22 @@ async fn ranks_wait_beyond_their_timeout_for_a_slow_disk_and_send_each_copy_once
         let objects = client.objects(&site.objects.info().name).await.unwrap();
         let objects = objects.with_options(ObjectOptions::new().upload(UploadMode::Manual));
         objects.put(format!("rank-{rank}").as_str(), bytes.clone()).await.unwrap();
-        client.stats().fabric_written_bytes
     });
-    let sent: u64 = join_all(saves).await.into_iter().sum();
+    let sent_bytes = || ranks.iter().map(|client| client.stats().fabric_written_bytes).sum::<u64>();
+    let sent_pages = || sent_bytes() / (2 * PAGE as u64);
+    let other_save = async {
+        soon("the ranks have filled the queue", async || (sent_pages() >= 4).then_some(())).await;
+        let before = sent_pages();
+        other_team.put_manual("other", 3 * PAGE).await;
+        sent_pages() - before
+    };
+    let (_, pages_meanwhile) = tokio::join!(join_all(saves), other_save);
 
-    let per_byte = sent as f64 / (ranks.len() * bytes.len()) as f64;
+    // In one queue for all, each of the three pages would wait for a page of each rank.
+    assert!(pages_meanwhile < 2 * 12, "the ranks sent {pages_meanwhile} pages during the other team's save");
+    let per_byte = sent_bytes() as f64 / (ranks.len() * bytes.len()) as f64;
     assert!(per_byte <= 2.3, "{per_byte} bytes per byte");
-    rig.wait_for_pages(2 * 4 * 12).await;
+    rig.wait_for_pages(2 * (4 * 12 + 3)).await;
 }
 
 #[tokio::test]
