@@ -213,6 +213,8 @@ def test_recurrent_state_is_reused_also_after_generated_tokens(cluster: LocalClu
 def test_a_pipeline_reuses_its_prompts(cluster: LocalCluster, model: Path) -> None:
     with start(cluster, model, "--pipeline-parallel-size", "2") as server:
         assert_every_length_is_reused(server, CHUNK_TOKENS)
+        # The ranks of one host see the scheduler's files.
+        assert server.log.read_text().count("hashed the files") == 1
 
 
 def test_quarry_serves_beside_another_connector(
