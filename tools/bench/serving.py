@@ -141,6 +141,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--blocks-per-chunk", type=int, default=RECIPE.get("blocks_per_chunk", 1))
     parser.add_argument("--block-kib", type=int, default=BLOCK_BYTES >> 10, help="128 gives chunks of 1 MiB")
     parser.add_argument("--in-use", type=float, help="fills the cache first; the share that the workload needs")
+    parser.add_argument("--extra-wait", type=float, help="Quarry's setting; 60 takes every hit, however slow")
     parser.add_argument("--link-mbit", type=int, help="slows the cluster after the first turn; the GPU equals 61")
     parser.add_argument("--out", type=output_file, help="a JSON file to write too")
     args = parser.parse_args()
@@ -170,7 +171,10 @@ def main() -> None:
             *_, last = WORKLOADS[workload](random.Random(0), users, args.tokens)
             prompts = last.prompts if workload == "conversations" else last.prompts[:1]
             used_bytes = sum(map(len, prompts)) // BLOCK_TOKENS * block_bytes
-            settings = model, start_store(cleanup, store, used_bytes, args.in_use), args.blocks_per_chunk, block_bytes
+            own = start_store(cleanup, store, used_bytes, args.in_use)
+            if own and "cluster" in own:
+                own["extra_wait"] = args.extra_wait
+            settings = model, own, args.blocks_per_chunk, block_bytes
             servers = [cleanup.enter_context(closing(Server(*settings))) for _ in range(2)]
             result = measure(servers, workload, users, args.tokens, args.link_mbit)
         times = f"{result.median_wait:11.2f} s{result.longest_wait:12.2f} s{result.longest_step:12.2f} s"
