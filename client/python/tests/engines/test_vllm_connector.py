@@ -262,7 +262,9 @@ def test_an_aborted_request_leaves_no_lock(small: Start, stage: str) -> None:
     serve(small(), [prompt(0, 40)])
     engine = small(pool=8)
     request = engine.add(prompt(0, 40))
-    engine.step_until(lambda: engine.moved()[1] if stage == "load" else engine.manager._running_lookups)
+    engine.step()
+    if stage == "load":
+        engine.step_until(lambda: engine.moved()[1])
     engine.scheduler.finish_requests(request, RequestStatus.FINISHED_ABORTED)
     assert engine.finish(request) is None
 
