@@ -133,9 +133,10 @@ impl<W> Readers<W> {
         let queue = self.namespaces.get_mut(&claim.namespace).expect("a turn keeps its namespace");
         let host = &mut queue.hosts.get_mut(&claim.host).expect("a turn keeps its host").group;
         if sent_bytes > 0 {
-            let concurrent = host.turns.values().sum();
+            let (of_client, of_host) = (host.turns[&claim.reader], host.turns.values().sum());
             // All transfers here are with one node, so its number does not matter.
-            let transfer = Transfer { host: claim.host, nodes: &[NodeId(0)], took, bytes: sent_bytes, concurrent };
+            let transfer =
+                Transfer { host: claim.host, nodes: &[NodeId(0)], took, bytes: sent_bytes, of_client, of_host };
             self.slow_hosts.record(now.into(), transfer);
             self.shares.record(now.into(), claim.namespace, sent_bytes, took);
         }
@@ -202,14 +203,15 @@ impl<W> NamespaceQueue<W> {
             return Some((claim.host, place));
         }
 
-        // A few hosts may have filled the namespace's limit because their own links are slow. So a host passes while it
-        // has less than an equal part.
+        // Hosts may have filled the namespace's pages because their own links are slow. A further host passes them while
+        // there is room for its connection. A single host must not shut out the others, so one client always passes it.
         let reading_hosts = self.hosts.values().filter(|host| !host.group.turns.is_empty()).count();
-        let part = self.group.pages_max(now) / reading_hosts.max(2) as u64;
         let passes = |(_, claim, host): &(Place, Claim, &Group)| {
-            let is_newcomer = host.turns.is_empty() && reading_hosts < self.group.readers_max(now);
-            let is_behind = host.pages() < part && host.has_room(now, claim.reader);
-            (is_newcomer || is_behind) && self.group.readers_with(claim.reader) <= readers_max
+            let is_newcomer = host.turns.is_empty() && self.group.turns.len() < self.group.readers_max(now);
+            let is_second = reading_hosts + usize::from(host.turns.is_empty()) == 2
+                && host.readers_with(claim.reader) == 1
+                && 2 * host.pages() < self.group.pages_max(now);
+            (is_newcomer || is_second) && self.group.readers_with(claim.reader) <= readers_max
         };
         heads().filter(passes).map(|(place, claim, _)| (claim.host, place)).min_by_key(|(_, place)| *place)
     }
@@ -308,6 +310,14 @@ mod tests {
         // The rate of the fast host admits its own pages, and none of the slow host's.
         (0..4).for_each(|_| readers.end(now, page(1, 2, 40), PAGE_BYTES, SECOND / 10));
         assert_eq!(ask(&mut readers, now, []), [40; 4]);
+    }
+
+    #[test]
+    fn the_hosts_of_one_job_that_starts_add_only_one_connection() {
+        let now = Instant::now();
+        let mut readers = crowded(now);
+        let others = (2..=8).flat_map(|host| (0..8).map(move |rank| page(1, host, 100 * u64::from(host) + rank)));
+        assert_eq!(ask(&mut readers, now, others), [200]);
     }
 
     #[test]

@@ -106,8 +106,6 @@ pub(crate) struct GrantedSlab {
     pub(crate) holders: Vec<NodeId>,
     pub(crate) slot_bytes: u64,
     pub(crate) slots: u32,
-    /// Whether a page was waiting for it. Any other slab may lie unused at first.
-    pub(crate) is_on_demand: bool,
 }
 
 /// The pages that one commit has stored.
@@ -117,8 +115,6 @@ pub(crate) struct Stored {
     pub(crate) holders: Vec<NodeId>,
     /// The time since their slab was granted.
     pub(crate) age: Duration,
-    /// The slots that the line had in flight, if `age` is the time that the pages took.
-    pub(crate) concurrent: Option<usize>,
 }
 
 impl Stored {
@@ -236,7 +232,7 @@ impl Allowance {
     pub(crate) fn settle(&mut self, now: Instant, id: GrantId, slots: &[(SlotIndex, bool)]) -> Option<Stored> {
         let slab = self.slabs.get_mut(&id)?;
         let is_first = slab.settled.is_empty();
-        let GrantedSlab { holders, slot_bytes, is_on_demand, .. } = slab.granted.clone();
+        let GrantedSlab { holders, slot_bytes, .. } = slab.granted.clone();
         let mut settled_bytes = 0;
         let mut stored_bytes = 0;
         for &(slot, is_stored) in slots {
@@ -259,9 +255,7 @@ impl Allowance {
             return None;
         }
 
-        let others: usize = self.slabs.values().map(OpenSlab::unsettled_slots).sum();
-        let concurrent = if is_first && is_on_demand { Some(others + 1) } else { None };
-        let stored = Stored { bytes: stored_bytes, holders, age, concurrent };
+        let stored = Stored { bytes: stored_bytes, holders, age };
         self.stored_at = Some(now);
         self.write_off_overtaken(now, age, slot_bytes);
         if is_first && !stored.is_small() {
@@ -304,9 +298,14 @@ impl Allowance {
         pairs.len() + self.allotments * usize::try_from(copies).expect("a page has few copies")
     }
 
-    /// The holders of the oldest unsettled slab.
-    pub(crate) fn awaited_nodes(&self) -> &[NodeId] {
-        self.slabs.values().next().map_or(&[], |slab| &slab.granted.holders)
+    /// The oldest unsettled slab, and when it was granted.
+    pub(crate) fn oldest(&self) -> Option<(&GrantedSlab, Instant)> {
+        self.slabs.values().next().map(|slab| (&slab.granted, slab.granted_at))
+    }
+
+    /// The unsettled slots of the writers for which `counts` holds.
+    pub(crate) fn unsettled_slots(&self, counts: impl Fn(WriterId) -> bool) -> usize {
+        self.slabs.values().filter(|slab| counts(slab.granted.writer)).map(OpenSlab::unsettled_slots).sum()
     }
 
     /// Removes the slabs that a page of `slot_bytes`, stored at `age`, has overtaken. The time of a small page is mostly

@@ -6,7 +6,7 @@
 //! A call waits only briefly, and its writer then repeats it. A line is ordered by the time that each writer says it
 //! has waited. A writer thus keeps its place across calls and leaders, and one that leaves takes nothing with it.
 
-use super::allowance::{Allotment, Allowance, Company, GrantedSlab, PageRequest};
+use super::allowance::{Allotment, Allowance, Company, GrantedSlab, PageRequest, Stored};
 use parking_lot::Mutex;
 use quarry_proto::v1;
 use quarry_wire::{
@@ -24,6 +24,8 @@ use tokio::{
 const CHECK_PERIOD: Duration = Duration::from_millis(250);
 /// How often the lines that are no longer in use are removed.
 const SWEEP_PERIOD: Duration = Duration::from_secs(1);
+/// An older page is evidence against its host, and a younger one that is stored is evidence for it.
+const QUICK_AGE_MAX: Duration = Duration::from_secs(2);
 
 /// When a writer began to wait, and a number that breaks ties.
 type Position = (Instant, u64);
@@ -156,7 +158,7 @@ impl PageQueue {
                 Err(at) => at.map_or(until, |at| at.min(until)),
             };
             if Instant::now() >= until {
-                return Err(self.0.lock().describe(line));
+                return Err(self.0.lock().turn_away(Instant::now(), writer, line));
             }
             let _ = timeout_at(recheck_at, woken.notified()).await;
         }
@@ -234,31 +236,44 @@ impl State {
 
         let bytes = stored.bytes * stored.holders.len() as u64;
         self.shares.record(now.into(), writer.namespace, bytes, stored.age);
-        if let Some(concurrent) = stored.concurrent {
-            let transfer = Transfer {
-                host: writer.host,
-                nodes: &stored.holders,
-                took: stored.age,
-                bytes: stored.bytes,
-                concurrent,
-            };
+        // A slab may have lain unused at first, so its age proves only that a host is quick.
+        if stored.age <= QUICK_AGE_MAX {
+            let in_flight = 1 + self.line(writer.lines()[0]).allowance.unsettled_slots(|it| it == writer.id);
+            let Stored { bytes, holders, age: took } = stored;
+            let transfer =
+                Transfer { host: writer.host, nodes: &holders, took, bytes, of_client: in_flight, of_host: in_flight };
             self.slow_hosts.record(now.into(), transfer);
         }
     }
 
-    fn describe(&mut self, line: LineId) -> v1::Queued {
-        v1::Queued {
-            stored_ms_ago: self.stored_at.map(|at| millis(at.elapsed())),
-            awaited: self.line(line).allowance.awaited_nodes().iter().map(|node| node.0).collect(),
+    /// Ends a call that has waited in vain. Its host is alive, and its oldest page has taken at least until now.
+    fn turn_away(&mut self, now: Instant, writer: Writer, line: LineId) -> v1::Queued {
+        if let Some(Line { allowance, .. }) = self.lines.get(&writer.lines()[0])
+            && let Some((slab, granted_at)) = allowance.oldest()
+            && now - granted_at > QUICK_AGE_MAX
+        {
+            let (took, of_host) = (now - granted_at, allowance.unsettled_slots(|_| true));
+            let transfer = Transfer {
+                host: writer.host,
+                nodes: &slab.holders,
+                took,
+                bytes: slab.slot_bytes,
+                of_client: 1,
+                of_host,
+            };
+            self.slow_hosts.record(now.into(), transfer);
         }
+
+        let stored_ms_ago = self.stored_at.map(|at| millis(now - at));
+        let awaited = self.line(line).allowance.oldest().into_iter().flat_map(|(slab, _)| &slab.holders);
+        v1::Queued { stored_ms_ago, awaited: awaited.map(|node| node.0).collect() }
     }
 }
 
 impl Turn<'_> {
     /// Ends the turn with a slab.
     pub(crate) fn record_grant(self, id: GrantId, holders: Vec<NodeId>, slot_bytes: u64, slots: u32) {
-        let is_on_demand = self.allotment.is_scarce;
-        let slab = GrantedSlab { writer: self.writer.id, holders, slot_bytes, slots, is_on_demand };
+        let slab = GrantedSlab { writer: self.writer.id, holders, slot_bytes, slots };
         let mut state = self.queue.0.lock();
         state.writers.insert(id, self.writer);
         for line in self.writer.lines() {

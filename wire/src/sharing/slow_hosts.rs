@@ -1,6 +1,6 @@
 //! Finds the client hosts that their own link limits, so that the health check can name them.
 //!
-//! A late transfer alone proves nothing, because the node may be the slow one. It is *outrun* if another host was far
+//! A late transfer alone proves nothing, because the node may be the slow one. It is *outrun* if another client was far
 //! faster with each of its nodes at the same time. A host is slow after several such transfers without a quick one.
 
 use super::Host;
@@ -15,15 +15,17 @@ use std::{
 const QUICK_BYTES_PER_SECOND: f64 = 2_097_152.0;
 /// A slower one is late if it takes this long. Otherwise its time may be all latency.
 const LATE: Duration = Duration::from_secs(1);
-/// How much faster the other host must have been, in its one transfer and in all of them together.
-const OUTRUN_FACTORS: [f64; 2] = [2.0, 4.0];
+/// A shorter transfer may only have filled a socket's buffer.
+const QUICK_BYTES_MIN: u64 = 1 << 20;
+/// One client must have been this much faster than the whole host. A full node gives each client the same.
+const OUTRUN_FACTOR: f64 = 4.0;
 const OUTRUN_TRANSFERS_MIN: u32 = 4;
 /// How long a slower transfer does not replace the record of a node.
 const RECORD_TTL: Duration = Duration::from_secs(1);
 /// How long a verdict outlasts the host's last late transfer.
 const VERDICT_TTL: Duration = Duration::from_secs(30);
 
-/// A transfer that has ended.
+/// One transfer of pages.
 #[derive(Clone, Copy, Debug)]
 pub struct Transfer<'a> {
     /// The client's host.
@@ -34,44 +36,33 @@ pub struct Transfer<'a> {
     pub took: Duration,
     /// The bytes that it has moved.
     pub bytes: u64,
-    /// The transfers that its host had in flight, including this one. They divide the host's link.
-    pub concurrent: usize,
-}
-
-/// In bytes per second.
-#[derive(Clone, Copy, Debug)]
-struct Speed {
-    of_transfer: f64,
-    of_host: f64,
-}
-
-impl Speed {
-    fn outruns(self, other: Self) -> bool {
-        self.of_transfer >= OUTRUN_FACTORS[0] * other.of_transfer && self.of_host >= OUTRUN_FACTORS[1] * other.of_host
-    }
+    /// The transfers that its client had in flight, including this one.
+    pub of_client: usize,
+    /// Those that its host had in flight.
+    pub of_host: usize,
 }
 
 /// The evidence about all hosts.
 #[derive(Default, Debug)]
 pub struct SlowHosts {
-    /// For each node, a recent quick transfer and its end.
-    records: BTreeMap<NodeId, (Speed, Instant)>,
+    /// For each node, the bytes per second of a client with a recent quick transfer, and the end of that.
+    records: BTreeMap<NodeId, (f64, Instant)>,
     /// The transfers of a host that were outrun, and when its last late one ended.
     suspects: BTreeMap<IpAddr, (u32, Instant)>,
 }
 
 impl SlowHosts {
-    /// Records a transfer that has just ended.
-    pub fn record(&mut self, now: Instant, Transfer { host, nodes, took, bytes, concurrent }: Transfer<'_>) {
+    /// Records a transfer that has just ended. One that is still running counts as if it ended now.
+    pub fn record(&mut self, now: Instant, Transfer { host, nodes, took, bytes, of_client, of_host }: Transfer<'_>) {
         let Some(host) = host else { return };
-        let of_transfer = bytes as f64 / took.as_secs_f64();
-        let speed = Speed { of_transfer, of_host: of_transfer * concurrent as f64 };
-        if of_transfer >= QUICK_BYTES_PER_SECOND {
+        let rate = bytes as f64 / took.as_secs_f64();
+        if rate >= QUICK_BYTES_PER_SECOND && bytes >= QUICK_BYTES_MIN {
             self.suspects.remove(&host);
+            let client_rate = rate * of_client as f64;
             for node in nodes {
-                let (record, at) = self.records.entry(*node).or_insert((speed, now));
-                if speed.of_host >= record.of_host || now - *at >= RECORD_TTL {
-                    (*record, *at) = (speed, now);
+                let (record, at) = self.records.entry(*node).or_insert((client_rate, now));
+                if client_rate >= *record || now - *at >= RECORD_TTL {
+                    (*record, *at) = (client_rate, now);
                 }
             }
             return;
@@ -80,7 +71,8 @@ impl SlowHosts {
             return;
         }
 
-        let was_faster = |node| self.records.get(node).is_some_and(|(it, at)| it.outruns(speed) && now - *at < took);
+        let needed = OUTRUN_FACTOR * rate * of_host as f64;
+        let was_faster = |node| self.records.get(node).is_some_and(|(rate, at)| *rate >= needed && now - *at < took);
         let is_outrun = nodes.iter().all(was_faster);
         self.suspects.retain(|_, (_, at)| now - *at < VERDICT_TTL);
         let (outrun, at) = self.suspects.entry(host).or_insert((0, now));
@@ -105,7 +97,7 @@ mod tests {
     const NODES: [NodeId; 2] = [NodeId(1), NodeId(2)];
 
     fn page(host: u8, nodes: &[NodeId], took: Duration, concurrent: usize) -> Transfer<'_> {
-        Transfer { host: Some([10, 0, 0, host].into()), nodes, took, bytes: 4 << 20, concurrent }
+        Transfer { host: Some([10, 0, 0, host].into()), nodes, took, bytes: 4 << 20, of_client: 1, of_host: concurrent }
     }
 
     /// Host 1 ends four pages of 10 s on both nodes, and host 2 has ended one of 0.1 s on `quick_nodes` meanwhile.
@@ -121,6 +113,14 @@ mod tests {
         let now = start();
         let slow = |quick_nodes, concurrent| after_late_pages(now, quick_nodes, concurrent).list(now).count();
         assert_eq!([slow(&NODES, 8), slow(&NODES[..1], 8), slow(&NODES, 64)], [1, 0, 0]);
+    }
+
+    #[test]
+    fn a_host_with_more_of_a_full_nodes_turns_makes_no_other_slow() {
+        let (mut hosts, now) = (SlowHosts::default(), start());
+        hosts.record(now, page(2, &NODES, 2 * SECOND, 12));
+        (0..4).for_each(|_| hosts.record(now + SECOND, page(1, &NODES, 4 * SECOND, 1)));
+        assert_eq!(hosts.list(now + SECOND).count(), 0);
     }
 
     #[test]

@@ -2,7 +2,10 @@
 
 use quarry_proto::v1::{self, PathFault};
 use quarry_tools_common::output::plural;
-use std::collections::BTreeSet;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
 /// Returns one sentence per data node and fault in a meta node's status. It skips dead and silent nodes, because the
 /// health check reports those separately. It also skips the complaints that only clients on `slow_hosts` have.
@@ -13,10 +16,19 @@ pub(super) fn problems(directory: &v1::StatusReply, slow_hosts: &BTreeSet<&Strin
         node.filter(|it| it.alive && it.silent_ms <= late_after)
     };
     let mut problems = Vec::new();
+    let isolated = isolated_hosts(directory.failed_paths.iter().filter(|path| running(path.node).is_some()));
+    for (host, nodes) in isolated.iter().filter(|(host, _)| !slow_hosts.contains(*host)) {
+        let nodes: Vec<String> = nodes.iter().map(u64::to_string).collect();
+        problems.push(format!(
+            "only the clients at {host} have failed paths to data nodes {}: check that host's link, route and firewall, and run quarry doctor there",
+            nodes.join(", ")
+        ));
+    }
     for path in &directory.failed_paths {
         let Some(node) = running(path.node) else { continue };
         let at = format!("data node {} at {}", node.node, node.address);
-        let is_clients_own = !path.hosts.is_empty() && path.hosts.iter().all(|host| slow_hosts.contains(host));
+        let is_named = |host| slow_hosts.contains(host) || isolated.contains_key(host);
+        let is_clients_own = !path.hosts.is_empty() && path.hosts.iter().all(is_named);
         if path.clients > 0 && !is_clients_own {
             problems.push(format!("{at} {}", seen_by_clients(path)));
         }
@@ -33,6 +45,21 @@ pub(super) fn problems(directory: &v1::StatusReply, slow_hosts: &BTreeSet<&Strin
         }
     }
     problems
+}
+
+/// The hosts that are the only ones to report several data nodes, with those nodes. The fault is most likely theirs.
+fn isolated_hosts<'a>(paths: impl Iterator<Item = &'a v1::FailedPathStatus>) -> BTreeMap<&'a String, BTreeSet<u64>> {
+    let mut nodes_by_host: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
+    for path in paths {
+        // A client on a loopback address has no link of its own.
+        if let [host] = &path.hosts[..]
+            && host.parse().is_ok_and(|ip: IpAddr| !ip.is_loopback())
+        {
+            nodes_by_host.entry(host).or_default().insert(path.node);
+        }
+    }
+    nodes_by_host.retain(|_, nodes| nodes.len() > 1);
+    nodes_by_host
 }
 
 /// Returns one sentence per faulty rail of a data node. A *missing* rail is named in the setting `fabric.rails`, but
@@ -111,6 +138,11 @@ mod tests {
                 "data node 102 at h:102 does not answer data node 101"
             ]
         );
+        let mut both = directory.clone();
+        both.failed_paths[1] = v1::FailedPathStatus { node: 102, ..both.failed_paths[0].clone() };
+        let found = problems(&both, &BTreeSet::new());
+        assert!(matches!(&found[..], [only] if only.starts_with("only the clients at 10.0.0.9 ")), "{found:?}");
+
         directory.data_nodes[0].silent_ms = 5_000;
         assert!(problems(&directory, &BTreeSet::new()).is_empty());
     }
