@@ -4,9 +4,10 @@ import errno
 import os
 import time
 from collections import OrderedDict
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
+from functools import wraps
 from typing import Any, Generic, Literal, NamedTuple, Self, TypeAlias, TypeVar
 
 from .._core.calls import Blocking, Steps, step
@@ -24,7 +25,7 @@ T = TypeVar("T")
 Details: TypeAlias = dict[str, Any]
 
 REOPEN_AFTER = 5.0
-"""The seconds until a file system notices that a namespace has new settings, or was deleted and created again."""
+"""The seconds until a file system notices that a namespace has new settings."""
 
 _KEY_BYTES_MAX = 512
 
@@ -46,6 +47,26 @@ def namespace_names(settings: Settings) -> Steps[list[str]]:
 
 def folder_details(path: str) -> Details:
     return {"name": path, "type": "directory", "size": 0}
+
+
+def is_of_deleted_namespace(error: FileNotFoundError) -> bool:
+    return isinstance(error.__cause__, NamespaceNotFoundError)
+
+
+def _following_name(lookup: Callable[["Entry"], Steps[T]]) -> Callable[["Entry"], Steps[T]]:
+    """Repeats a lookup in the present namespace of that name, so that a deleted one hides none of its files."""
+
+    @wraps(lookup)
+    def repeated(entry: "Entry") -> Steps[T]:
+        try:
+            return (yield from lookup(entry))
+        except FileNotFoundError as error:
+            if not is_of_deleted_namespace(error):
+                raise
+        path = f"{entry.objects.name}/{entry.key}"
+        return (yield from lookup((yield from Entry.at(entry.settings, path, entry.cluster_only))))
+
+    return repeated
 
 
 @dataclass(frozen=True)
@@ -126,6 +147,7 @@ class Entry:
             "content_type": stat.content_type,
         }
 
+    @_following_name
     def stat(self) -> Steps[ObjectStat | None]:
         if not self.key:
             return None
@@ -134,12 +156,14 @@ class Entry:
             fields = yield from step(native.stat(self.key))
         return ObjectStat(**fields) if fields else None
 
+    @_following_name
     def record(self) -> Steps[ObjectStat | None]:
         """What the cluster knows of the object. A stat would ask the origin about one that has lost its pages."""
         with self.errors():
             entries, _, _ = yield from step(self._cluster().list(self.key, None))
         return ObjectStat(**entries[0]) if entries and entries[0]["key"] == self.key else None
 
+    @_following_name
     def records(self) -> Steps[list[ObjectStat]]:
         """What the cluster knows of the objects below this path, at any depth."""
         found: list[ObjectStat] = []
@@ -154,11 +178,13 @@ class Entry:
     def _cluster(self) -> Objects:
         return self.objects._native.with_options(Terms(cluster_only=True))
 
+    @_following_name
     def children(self) -> Steps[list[Details]]:
         with self.errors():
             folders, stats = yield from handles.list_folder(self.objects, self.prefix, cluster_only=self.cluster_only)
         return [*(folder_details(self.at_key(folder).path) for folder in folders), *map(self.details, stats)]
 
+    @_following_name
     def is_folder(self) -> Steps[bool]:
         """Folders are not stored: one exists while it has a key."""
         after: str | None = None
@@ -169,6 +195,7 @@ class Entry:
                 if entries or folders or after is None:
                     return bool(entries or folders or not self.key)
 
+    @_following_name
     def open(self) -> Steps[Opened]:
         if not self.key:
             raise IsADirectoryError(errno.EISDIR, "a namespace is a folder", self.path)

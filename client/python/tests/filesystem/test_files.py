@@ -339,6 +339,17 @@ def test_a_move_keeps_a_source_that_is_overwritten_after_its_copy(
     assert (mutable.get("source"), mutable.get("target")) == (b"new", b"old")
 
 
+def test_the_first_lookup_finds_a_file_in_a_namespace_that_was_just_replaced(
+    fs: fsspec.AbstractFileSystem, client: Client, once: Objects
+) -> None:
+    path = f"{once.name}/file"
+    assert not fs.exists(path)
+    for number, lookup in enumerate([fs.exists, fs.isfile, fs.cat_file, lambda _: fs.find(once.name)]):
+        client.delete_namespace(once.name, drop_unuploaded=True)
+        client.create_objects(once.name, origin=f"folder://{once.name}-{number}").put("file", b"new")
+        assert lookup(path)
+
+
 def test_a_replaced_namespace_is_opened_again_and_inherits_no_notes_on_another_origin(
     fs: fsspec.AbstractFileSystem, client: Client, once: Objects, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -17,7 +17,7 @@ from ..._core.calls import Steps, complete, complete_async
 from ...errors import InvalidArgumentError
 from .. import _outage, _saves
 from .._callers import is_torch, reported_to_trainer
-from .._entry import Details, Entry, folder_details, namespace_names
+from .._entry import Details, Entry, folder_details, namespace_names, is_of_deleted_namespace
 from .._names import is_marker
 from .base import Base
 
@@ -88,7 +88,7 @@ class Listings(Base):
         found: dict[str, Details] = {}
         with suppress(FileNotFoundError):
             if maxdepth is None and path:
-                found = await self._scan(await self._entry(path))
+                found = await self._scan_present(path)
             else:
                 found = await self._descend(path, maxdepth)
 
@@ -96,6 +96,16 @@ class Listings(Base):
             found.setdefault(path, folder_details(path))
         names = sorted(name for name, details in found.items() if withdirs or details["type"] == "file")
         return {name: found[name] for name in names} if detail else names
+
+    async def _scan_present(self, path: str) -> dict[str, Details]:
+        """Scans again if the namespace was deleted, because its name may have returned."""
+        entry = await self._entry(path)
+        try:
+            return await self._scan(entry)
+        except FileNotFoundError as error:
+            if not is_of_deleted_namespace(error):
+                raise
+        return await self._scan(await self._entry(path))
 
     async def _scan(self, entry: Entry) -> dict[str, Details]:
         """Finds all depths by one listing."""
