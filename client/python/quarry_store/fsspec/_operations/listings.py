@@ -17,7 +17,7 @@ from ..._core.calls import Steps, complete, complete_async
 from ...errors import InvalidArgumentError
 from .. import _outage, _saves
 from .._callers import is_torch, reported_to_trainer
-from .._entry import Details, Entry, folder_details, namespace_names, is_of_deleted_namespace
+from .._entry import Details, Entry, folder_details, is_of_deleted_namespace, namespace_names
 from .._names import is_marker
 from .base import Base
 
