@@ -93,8 +93,7 @@ impl Shares {
             return limit;
         }
         if self.has_unused_capacity {
-            self.peak = self.total.per_second(now);
-            self.has_unused_capacity = false;
+            self.forget_peak(now);
             self.paused_until = Some(now + PAUSE);
             return usize::MAX;
         }
@@ -108,10 +107,15 @@ impl Shares {
         self.namespaces.values().filter(|it| now - it.active_at < IDLE_MAX).count()
     }
 
+    fn forget_peak(&mut self, now: Instant) {
+        self.peak = self.total.per_second(now);
+        self.has_unused_capacity = false;
+    }
+
     fn enter(&mut self, now: Instant, namespace: NamespaceId) -> &mut Share {
         self.namespaces.retain(|_, it| now - it.active_at < IDLE_MAX);
         if !self.namespaces.contains_key(&namespace) {
-            self.peak = self.total.per_second(now);
+            self.forget_peak(now);
         }
         let new = Share { rate: Rate::default(), began: now, active_at: now, held_at: None };
         let share = self.namespaces.entry(namespace).or_insert(new);
@@ -177,6 +181,16 @@ mod tests {
         let limits = [(start, MANY), (start, ONE), (start + GRACE, MANY), (start + GRACE, ONE)]
             .map(|(now, namespace)| shares.connections_max(now, namespace, |_| 4));
         assert_eq!(limits[2..], [4, usize::MAX]);
+    }
+
+    #[test]
+    fn a_peak_from_before_a_rival_began_pauses_nothing() {
+        let (mut shares, start) = (Shares::default(), start());
+        let now = start + 2 * UNUSED_MIN;
+        shares.record(start, MANY, 1 << 30, STEP);
+        shares.record(now, MANY, 1 << 20, STEP);
+        shares.connections_max(now, ONE, |_| 1);
+        assert_eq!(shares.connections_max(now, MANY, |_| 1), 1);
     }
 
     #[test]
