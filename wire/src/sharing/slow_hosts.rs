@@ -1,7 +1,8 @@
 //! Finds the client hosts that their own link limits, so that the health check can name them.
 //!
 //! A late transfer alone proves nothing, because the node may be the slow one. It is *outrun* if another client was far
-//! faster with each of its nodes at the same time. A host is slow after several such transfers without a quick one.
+//! faster with each of its nodes at the same time. A host is slow after several such transfers, and some seconds
+//! without a quick one.
 
 use super::Host;
 use crate::ids::NodeId;
@@ -20,6 +21,8 @@ const QUICK_BYTES_MIN: u64 = 1 << 20;
 /// One client must have been this much faster than the whole host. A full node gives each client the same.
 const OUTRUN_FACTOR: f64 = 4.0;
 const OUTRUN_TRANSFERS_MIN: u32 = 4;
+/// On a full link, TCP stalls the connections of any host for a few seconds.
+const SLOW_FOR_MIN: Duration = Duration::from_secs(5);
 /// How long a slower transfer does not replace the record of a node.
 const RECORD_TTL: Duration = Duration::from_secs(1);
 /// How long a verdict outlasts the host's last late transfer.
@@ -47,8 +50,16 @@ pub struct Transfer<'a> {
 pub struct SlowHosts {
     /// For each node, the bytes per second of a client with a recent quick transfer, and the end of that.
     records: BTreeMap<NodeId, (f64, Instant)>,
-    /// The transfers of a host that were outrun, and when its last late one ended.
-    suspects: BTreeMap<IpAddr, (u32, Instant)>,
+    suspects: BTreeMap<IpAddr, Suspect>,
+}
+
+/// The late transfers of a host since its last quick one.
+#[derive(Debug)]
+struct Suspect {
+    outrun: u32,
+    /// When the first that was outrun ended.
+    first_at: Instant,
+    last_at: Instant,
 }
 
 impl SlowHosts {
@@ -74,18 +85,22 @@ impl SlowHosts {
         let needed = OUTRUN_FACTOR * rate * of_host as f64;
         let was_faster = |node| self.records.get(node).is_some_and(|(rate, at)| *rate >= needed && now - *at < took);
         let is_outrun = nodes.iter().all(was_faster);
-        self.suspects.retain(|_, (_, at)| now - *at < VERDICT_TTL);
-        let (outrun, at) = self.suspects.entry(host).or_insert((0, now));
-        *outrun += u32::from(is_outrun);
-        if is_outrun || *outrun >= OUTRUN_TRANSFERS_MIN {
-            *at = now;
+        self.suspects.retain(|_, it| now - it.last_at < VERDICT_TTL);
+        if is_outrun {
+            let suspect = self.suspects.entry(host).or_insert(Suspect { outrun: 0, first_at: now, last_at: now });
+            suspect.outrun += 1;
+            suspect.last_at = now;
+        } else if let Some(suspect) = self.suspects.get_mut(&host).filter(|it| it.outrun >= OUTRUN_TRANSFERS_MIN) {
+            suspect.last_at = now;
         }
     }
 
     /// The hosts that are slow now.
     pub fn list(&self, now: Instant) -> impl Iterator<Item = IpAddr> {
-        let is_slow = move |(outrun, at): (u32, Instant)| outrun >= OUTRUN_TRANSFERS_MIN && now - at < VERDICT_TTL;
-        self.suspects.iter().filter(move |(_, evidence)| is_slow(**evidence)).map(|(host, _)| *host)
+        let is_slow = move |it: &Suspect| {
+            it.outrun >= OUTRUN_TRANSFERS_MIN && now - it.first_at >= SLOW_FOR_MIN && now - it.last_at < VERDICT_TTL
+        };
+        self.suspects.iter().filter(move |(_, suspect)| is_slow(suspect)).map(|(host, _)| *host)
     }
 }
 
@@ -111,7 +126,8 @@ mod tests {
     #[test]
     fn a_host_is_slow_only_if_neither_a_node_nor_its_own_load_explains_its_pages() {
         let now = start();
-        let slow = |quick_nodes, concurrent| after_late_pages(now, quick_nodes, concurrent).list(now).count();
+        let slow =
+            |quick_nodes, concurrent| after_late_pages(now, quick_nodes, concurrent).list(now + 10 * SECOND).count();
         assert_eq!([slow(&NODES, 8), slow(&NODES[..1], 8), slow(&NODES, 64)], [1, 0, 0]);
     }
 
@@ -120,15 +136,15 @@ mod tests {
         let (mut hosts, now) = (SlowHosts::default(), start());
         hosts.record(now, page(2, &NODES, 2 * SECOND, 12));
         (0..4).for_each(|_| hosts.record(now + SECOND, page(1, &NODES, 4 * SECOND, 1)));
-        assert_eq!(hosts.list(now + SECOND).count(), 0);
+        assert_eq!(hosts.list(now + 10 * SECOND).count(), 0);
     }
 
     #[test]
     fn the_verdict_ends_with_a_quick_transfer_or_with_time() {
         let now = start();
         let mut hosts = after_late_pages(now, &NODES, 1);
-        assert_eq!([VERDICT_TTL, 2 * VERDICT_TTL].map(|later| hosts.list(now + later).count()), [1, 0]);
+        assert_eq!([3 * SECOND, VERDICT_TTL, 2 * VERDICT_TTL].map(|later| hosts.list(now + later).count()), [0, 1, 0]);
         hosts.record(now + SECOND, page(1, &NODES, SECOND, 1));
-        assert_eq!(hosts.list(now + SECOND).count(), 0);
+        assert_eq!(hosts.list(now + 10 * SECOND).count(), 0);
     }
 }
