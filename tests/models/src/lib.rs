@@ -35,6 +35,8 @@ mod multipart;
 #[cfg(test)]
 mod origin;
 #[cfg(test)]
+mod pipes;
+#[cfg(test)]
 mod rails;
 #[cfg(test)]
 mod removal;
