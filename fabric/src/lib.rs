@@ -21,6 +21,9 @@
 //! - **Memory outlives remote access.** An endpoint keeps remotely accessible memory alive until it is closed, even
 //!   after the registration is closed.
 //!
+//! A [`PipeServer`] also serves an endpoint's registrations to processes on its host, with the same keys and the same
+//! fence.
+//!
 //! Deliberately unsupported: retries, two-sided messages, and shared memory providers (their keys protect nothing).
 #![warn(missing_docs)]
 #![expect(unsafe_code, reason = "this crate is where Quarry calls C")]
@@ -33,6 +36,7 @@ mod error;
 mod interfaces;
 mod memory;
 mod metrics;
+mod pipes;
 mod process;
 mod routes;
 
@@ -62,6 +66,12 @@ pub use memory::{
     registration::{Access, LocalSpan, PoolRegistration, Registration, RemoteSpan},
 };
 pub use metrics::describe_metrics;
+pub use pipes::{
+    client::PipeClient,
+    handshake::{Invitation, PipeError},
+    server::PipeServer,
+    users::UserGroup,
+};
 pub use process::{
     child::without_our_descriptors,
     heap::{keep_freed_memory, release_freed_memory},

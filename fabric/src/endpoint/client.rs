@@ -33,8 +33,8 @@ const HANDSHAKE_DOUBLINGS_MAX: u32 = 5;
 /// The local buffer of an operation on a [`ClientEndpoint`]. Held until the operation completes or its endpoint closes.
 #[derive(Clone)]
 pub struct LocalBuffer {
-    memory: Arc<Memory>,
-    range: Range<usize>,
+    pub(crate) memory: Arc<Memory>,
+    pub(crate) range: Range<usize>,
     /// Prevents other access to the span's bytes.
     span: Option<Arc<Span>>,
 }

@@ -12,6 +12,7 @@ use crate::{
         raw::{BindAddress, Direction},
     },
     metrics::Meters,
+    pipes::windows::Windows,
 };
 use parking_lot::{Mutex, RwLock};
 use std::{
@@ -108,6 +109,8 @@ pub(crate) struct Core {
     pub(super) pending: Pending,
     /// Memory that peers may access until the endpoint is closed, by start address.
     pub(super) exposed: Mutex<HashMap<usize, Arc<Memory>>>,
+    /// The registrations for remote access, as the local path finds them.
+    pub(super) windows: Arc<Windows>,
     pub(super) depth: Arc<Semaphore>,
     /// Wakes tasks that are waiting to retry a post.
     pub(super) progressed: Notify,
@@ -182,6 +185,7 @@ impl Endpoint {
             abandoned: AtomicBool::new(false),
             address: raw_endpoint.address()?,
             number: poller.number(),
+            windows: Windows::new(),
             spin,
             spin_misses: AtomicU32::new(0),
             watched: Mutex::new(false),
@@ -237,6 +241,7 @@ impl Endpoint {
         let registration = registration?;
         if access != Access::Local {
             core.exposed.lock().entry(memory.start().addr()).or_insert_with(|| Arc::clone(memory));
+            core.windows.insert(registration.key(), registration.window());
             core.serves.store(true, Ordering::SeqCst);
             drop(gate);
             core.ensure_watched();
@@ -387,6 +392,10 @@ impl Endpoint {
 
     pub(crate) fn domain(&self) -> &Arc<Domain> {
         &self.core().domain
+    }
+
+    pub(crate) fn windows(&self) -> &Arc<Windows> {
+        &self.core().windows
     }
 
     fn core(&self) -> &Arc<Core> {

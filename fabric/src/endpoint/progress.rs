@@ -121,6 +121,7 @@ impl Core {
             let mut gate = self.gate.write();
             let Some(raw_endpoint) = gate.take() else { return };
             self.closed.store(true, Ordering::Release);
+            self.windows.close();
             self.meters.closed.increment(1);
             self.poller.remove(self.number, raw_endpoint.descriptor());
             if let Err(error) = raw_endpoint.close() {

@@ -7,10 +7,16 @@ use crate::{
     FabricError, Memory, Pool, Span,
     backend::{Domain, Region, raw},
     memory::pieces::Pieces,
+    pipes::windows::Window,
 };
 use libfabric_sys::flags;
 use parking_lot::Mutex;
-use std::{any::Any, fmt, ops::Range, sync::Arc};
+use std::{
+    any::Any,
+    fmt,
+    ops::Range,
+    sync::{Arc, Weak},
+};
 
 /// The access that a registration allows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -40,6 +46,8 @@ impl Access {
 pub struct Registration {
     // Declared first, so that it closes before the memory and the domain are dropped.
     region: Mutex<Option<Region>>,
+    /// The same access for the local path. `None` once closed, and for [`Access::Local`].
+    window: Mutex<Option<Arc<Window>>>,
     /// The descriptor for local operations. Valid while the region is open.
     descriptor: usize,
     memory: Arc<Memory>,
@@ -68,7 +76,9 @@ impl Registration {
         let start = memory.start().wrapping_add(range.start);
         let region = domain.register(start, range.len(), access, key)?;
         let base = if domain.virtual_addresses() { start.addr() as u64 } else { 0 };
+        let window = || Arc::new(Window { memory: Arc::clone(memory), range: range.clone(), base, access });
         Ok(Self {
+            window: Mutex::new(if access == Access::Local { None } else { Some(window()) }),
             key: region.key(),
             descriptor: region.descriptor(),
             region: Mutex::new(Some(region)),
@@ -125,6 +135,7 @@ impl Registration {
     /// Does nothing for [`Access::Local`], because local operations may be using the registration. It closes on drop.
     pub fn close(&self) {
         if self.access != Access::Local {
+            self.window.lock().take();
             self.region.lock().take();
         }
     }
@@ -133,6 +144,10 @@ impl Registration {
     #[must_use]
     pub fn is_closed(&self) -> bool {
         self.region.lock().is_none()
+    }
+
+    pub(crate) fn window(&self) -> Weak<Window> {
+        self.window.lock().as_ref().map_or_else(Weak::new, Arc::downgrade)
     }
 
     pub(crate) fn belongs_to(&self, domain: &Arc<Domain>) -> bool {
