@@ -62,11 +62,13 @@ pub use client::{
 #[doc(hidden)]
 pub use config::host::{Clock, Entropy, SystemClock, SystemEntropy};
 pub use config::{
+    local_path::LocalPath,
     cluster::{Cluster, ClusterError, Tls},
-    locality::Locality,
+    locality::{Locality, Placement},
     options::{Options, with_deadline},
 };
 pub use endpoints::{
+    local::LocalPathProbe,
     buffers::{Buffer, Buffers},
     probe::{PathError, PathProbe},
     rails::survey::RailProbe,

@@ -23,6 +23,7 @@ pub(crate) const WRITTEN_BYTES: &str = "quarry_client_fabric_written_bytes_total
 pub(crate) const WRITES: &str = "quarry_client_fabric_writes_total";
 pub(crate) const READ_BYTES: &str = "quarry_client_fabric_read_bytes_total";
 pub(crate) const READS: &str = "quarry_client_fabric_reads_total";
+pub(crate) const LOCAL_BYTES: &str = "quarry_client_local_path_bytes_total";
 pub(crate) const FAILURES: &str = "quarry_client_fabric_failures_total";
 pub(crate) const LOST_LANE_WRITES: &str = "quarry_client_lost_lane_writes_total";
 pub(crate) const CACHE_HITS: &str = "quarry_client_cache_hits_total";
@@ -55,6 +56,7 @@ pub fn describe_metrics() {
     describe_counter!(WRITES, Unit::Count, "Completed one-sided writes.");
     describe_counter!(READ_BYTES, Unit::Bytes, "Bytes of completed one-sided reads.");
     describe_counter!(READS, Unit::Count, "Completed one-sided reads.");
+    describe_counter!(LOCAL_BYTES, Unit::Bytes, "Those bytes of one-sided reads and writes that took the local path.");
     describe_counter!(FAILURES, Unit::Count, "One-sided operations that failed.");
     describe_counter!(LOST_LANE_WRITES, Unit::Count, "Writes that failed because their data node had closed the lane.");
     describe_counter!(CACHE_HITS, Unit::Count, "Keys read through a cached descriptor.");

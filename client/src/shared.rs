@@ -5,6 +5,7 @@
 //! tasks are running.
 
 use crate::{
+    config::local_path::LocalPath,
     endpoints::{
         Endpoints, monitor,
         provider::LazyProvider,
@@ -38,7 +39,7 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
-    pub(crate) fn new(session: Session, local: LocalRails) -> Result<Self, FabricError> {
+    pub(crate) fn new(session: Session, local: LocalRails, local_path: LocalPath) -> Result<Self, FabricError> {
         let session = Arc::new(session);
         let options = &session.options;
         let pool = || Pool::new(options.window_bytes);
@@ -49,6 +50,7 @@ impl Shared {
         let endpoints = Arc::new(Endpoints::new(
             LazyProvider::new(options.provider.clone()),
             rails,
+            local_path,
             Arc::clone(&write_window),
             [&read_window, &values].map(Arc::clone),
             &session,

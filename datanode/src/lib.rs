@@ -41,7 +41,7 @@ mod staging;
 mod tier;
 
 pub use config::DiskTierConfig;
-pub use config::{DataNodeConfig, KeySource, Labels, PortRange};
+pub use config::{DataNodeConfig, KeySource, Labels, LocalPathConfig, PortRange};
 pub use durable::offer;
 pub use error::DataNodeError;
 pub use folder::keys::{check_room_for_encryption, inspect_keys};

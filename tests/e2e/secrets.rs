@@ -145,7 +145,7 @@ impl Scene {
         let found = listener.call("ReadOrigin", read).await;
 
         let record = listener.call("RegionRecord", v1::RegionRecordRequest { region: 0 }).await;
-        let describe = v1::DescribeFabricRequest { failed_rails: Vec::new(), opens_probe_target: true };
+        let describe = v1::DescribeFabricRequest { opens_probe_target: true, ..Default::default() };
         (record, listener.call("DescribeFabric", describe).await, (page, found))
     }
 
@@ -304,7 +304,7 @@ impl Scene {
         listener.make("CountPuts", list).await;
         listener.make("ListOrigin", v1::ListOriginRequest { namespace, limit: 100, ..Default::default() }).await;
         listener.make("ListNamed", v1::ListNamedRequest { marker: Some(named.clone()), offset: 0 }).await;
-        listener.make("StatObjects", named.clone()).await;
+        listener.make("StatObjects", v1::ObjectKeys { lease_ms: 1_000, ..named.clone() }).await;
         listener.make("PersistObjects", named.clone()).await;
         listener
             .make(

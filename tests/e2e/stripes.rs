@@ -1,6 +1,6 @@
 //! Large batches are read through several endpoints of a region.
 
-use quarry_client::{Key, PutItem};
+use quarry_client::{Client, Cluster, Key, LocalPath, PutItem};
 use quarry_fabric::Provider;
 use quarry_tests::{TestCluster, cluster::create_namespace, seed::pattern, soon};
 use std::fs;
@@ -13,7 +13,8 @@ fn pollers() -> usize {
 #[tokio::test]
 async fn large_batches_use_every_stripe_and_survive_rotations() {
     let cluster = TestCluster::start_small(1, 128 << 20).await;
-    let (client, stripes) = (cluster.client().await, Provider::detect().unwrap().stripes());
+    let builder = Client::builder(Cluster::from_file(cluster.cluster_file()).unwrap()).local_path(LocalPath::Off);
+    let (client, stripes) = (builder.connect().await.unwrap(), Provider::detect().unwrap().stripes());
     let blocks = create_namespace(&client, 1, None).await;
     let keys: Vec<Key> = (0..24).map(|number| Key::new(format!("key-{number}")).unwrap()).collect();
     let contents: Vec<Vec<u8>> = (0..24).map(|number| pattern(number, 512 << 10)).collect();

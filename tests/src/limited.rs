@@ -59,10 +59,19 @@ pub(crate) fn cluster_of(local: &LocalCluster) -> Cluster {
 /// If a file of the cluster cannot be read, or the credentials cannot be written.
 #[must_use]
 pub fn cluster_for(local: &LocalCluster, names: &[impl AsRef<str>]) -> Cluster {
-    let cluster = Cluster::from_file(local.cluster_file()).expect("the cluster file is valid");
-    if !applies_to(local) {
-        return cluster;
+    if applies_to(local) {
+        return limited_to(local, names);
     }
+    Cluster::from_file(local.cluster_file()).expect("the cluster file is valid")
+}
+
+/// Like [`cluster_for`] under the switch.
+///
+/// # Panics
+/// As for [`cluster_for`].
+#[must_use]
+pub fn limited_to(local: &LocalCluster, names: &[impl AsRef<str>]) -> Cluster {
+    let cluster = Cluster::from_file(local.cluster_file()).expect("the cluster file is valid");
     let root = Root::read(&local.dir().join("root.key")).expect("a local cluster keeps its root key");
     let identity = Identity::client(root.cluster, &[Role::Writer], "limited").and_then(|it| it.limited_to(names));
     let path = local.dir().join(format!("limited-{:016x}.pem", seed::random()));

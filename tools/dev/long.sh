@@ -1,7 +1,7 @@
 # shellcheck shell=bash disable=SC2154 # tools/test sets cargo_test
 # The suites of `tools/test --long`, which sources this file. Unlike the gate, they load the host's libfabric.
 
-long_suites="manual programs libfabric abuse journal origins protocol costs verbs limited checkpoints overload soak losses engines s3 upgrade deploy kubernetes bare dist"
+long_suites="manual programs libfabric abuse journal origins protocol costs verbs limited local checkpoints overload soak losses engines s3 upgrade deploy kubernetes bare dist"
 
 # The programs that a suite needs, beyond those that tools/setup installs.
 programs_of() {
@@ -29,6 +29,13 @@ limited() {
         --deselect=tests/test_values.py::test_exist_ok_ \
         --deselect=tests/test_objects.py::test_{a_folder_is_listed_,namespaces_and_arguments_,a_namespace_with_overwrite_}
     step limited-verbs tools/test-verbs --built values::both_classes values::a_limited_engine
+}
+
+# The suites of clusters, with every transfer on the local path.
+local_path() {
+    local suite
+    for suite in e2e faults abuse durable objects; do step "local-$suite" tools/suites run "$suite"; done
+    step local-python tools/test-python --installed tests/test_{values,objects,blocks,buffers,asyncio}.py tests/engines
 }
 
 run_long() {
@@ -62,6 +69,7 @@ run_long() {
             ;;
         verbs) step verbs tools/test-verbs --built --long ;;
         limited) QUARRY_TEST_LIMITED=1 limited ;;
+        local) QUARRY_LOCAL_PATH=always local_path ;;
         checkpoints)
             step checkpoints env QUARRY_ABUSE_TIMES=10 tools/test-python --installed -o faulthandler_timeout=0 tests/checkpoints
             step fsspec tools/test-python --installed tests/filesystem/long_abstract_suite.py

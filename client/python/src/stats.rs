@@ -16,6 +16,7 @@ pub(crate) struct Connection {
     fabric_failures: u64,
     hedged_reads: u64,
     damaged_copies: u64,
+    local_bytes: u64,
 }
 
 impl Connection {
@@ -29,6 +30,7 @@ impl Connection {
             fabric_failures: stats.fabric_failures,
             hedged_reads: client.hedge_stats().reads,
             damaged_copies: stats.damaged_copies,
+            local_bytes: client.local_bytes(),
         }
     }
 }

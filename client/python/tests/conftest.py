@@ -1,5 +1,6 @@
 """Fixtures. Every test talks to real processes."""
 
+import os
 from collections.abc import Generator, Iterator
 from pathlib import Path
 
@@ -10,6 +11,8 @@ import quarry_store
 from quarry_store import Client, LocalCluster, Namespace
 
 REPORTED_LOG_LINES = 40
+# The tests run on one host, where large transfers would bypass the fabric.
+os.environ.setdefault("QUARRY_LOCAL_PATH", "off")
 
 
 def _logs(cluster: LocalCluster) -> dict[Path, str]:
@@ -79,7 +82,7 @@ def _allow_the_names_of_this_test() -> None:
 
 @pytest.fixture(autouse=True)
 def _clean_environment(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("QUARRY_CLUSTER", "QUARRY_CREDENTIALS", "QUARRY_HOST", "QUARRY_ZONE"):
+    for name in ("QUARRY_CLUSTER", "QUARRY_CREDENTIALS", "QUARRY_HOST", "QUARRY_ZONE", "QUARRY_PLACEMENT"):
         monkeypatch.delenv(name, raising=False)
 
 

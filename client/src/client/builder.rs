@@ -2,7 +2,7 @@
 
 use super::Client;
 use crate::{
-    config::{cluster::Cluster, locality::Locality, options::Options},
+    config::{cluster::Cluster, local_path::LocalPath, locality::Locality, options::Options},
     endpoints::rails::host::LocalRails,
     error::ConnectError,
     session::{Session, control::Control},
@@ -36,6 +36,7 @@ pub struct ClientBuilder {
     silence_limit: Option<Duration>,
     avoidance: Option<Duration>,
     rails: Option<Vec<String>>,
+    local_path: Option<LocalPath>,
     /// Holds the names that are already resolved.
     trust: Option<Trust>,
 }
@@ -51,6 +52,7 @@ impl ClientBuilder {
             silence_limit: None,
             avoidance: None,
             rails: None,
+            local_path: None,
             trust: None,
         }
     }
@@ -99,7 +101,14 @@ impl ClientBuilder {
         Self { rails: Some(rails.into_iter().map(Into::into).collect()), ..self }
     }
 
-    /// States where the client runs, instead of `$QUARRY_HOST` and `$QUARRY_ZONE`.
+    /// Chooses which transfers with a data node on this host take the local path, instead of `$QUARRY_LOCAL_PATH`.
+    pub const fn local_path(mut self, local_path: LocalPath) -> Self {
+        self.local_path = Some(local_path);
+        self
+    }
+
+    /// States where the client runs and places its values, instead of `$QUARRY_HOST`, `$QUARRY_ZONE` and
+    /// `$QUARRY_PLACEMENT`.
     pub fn locality(self, locality: Locality) -> Self {
         Self { locality: Some(locality), ..self }
     }
@@ -147,8 +156,20 @@ impl ClientBuilder {
     /// rejects the other's certificate, or a setting is invalid.
     pub fn connect(self) -> BoxFuture<'static, Result<Client, ConnectError>> {
         Box::pin(async move {
-            let Self { cluster, options, locality, congestion_control, silence_limit, avoidance, rails, trust } = self;
+            let Self {
+                cluster,
+                options,
+                locality,
+                congestion_control,
+                silence_limit,
+                avoidance,
+                rails,
+                local_path,
+                trust,
+            } = self;
+            let local_path = local_path.map_or_else(LocalPath::from_environment, Ok)?;
             let locality = locality.map_or_else(|| Locality::default().or_environment(), Ok)?;
+            locality.check()?;
             options.check()?;
             let rails = LocalRails::new(rails, &options)?;
             let deadline = options.deadline();
@@ -157,7 +178,7 @@ impl ClientBuilder {
             let counters = Arc::new(Counters::default());
             let control = Control::new(cluster, trust, &options, Arc::clone(&counters))?;
             control.describe(deadline).await?;
-            let shared = Arc::new(Shared::new(Session::new(options, locality, control, counters), rails)?);
+            let shared = Arc::new(Shared::new(Session::new(options, locality, control, counters), rails, local_path)?);
             let client = Client { shared, trusts_view: false };
             if let Some(algorithm) = congestion_control {
                 client.set_congestion_control(algorithm);

@@ -7,6 +7,7 @@ use crate::{
     config::{cluster::Cluster, options::Options},
     endpoints::{
         buffers::Buffers,
+        local::LocalPathProbe,
         probe::{self, PathProbe},
         rails::survey::{self, RailProbe},
     },
@@ -217,6 +218,16 @@ impl Client {
         Ok(Box::pin(survey::probe_all(session, endpoints, limit)).await)
     }
 
+    /// Opens the local path to each live data node on this host, or tells why this client uses the fabric instead.
+    ///
+    /// # Errors
+    /// [`CallError`] if no meta node lists the data nodes.
+    pub async fn probe_local_paths(&self) -> Result<Vec<LocalPathProbe>, CallError> {
+        let session = self.session();
+        session.control.describe(session.deadline()?).await?;
+        Ok(Box::pin(self.shared.endpoints.probe_local_paths()).await)
+    }
+
     /// Like [`ClientBuilder::congestion_control`], for a client that has not yet begun a transfer.
     pub fn set_congestion_control(&self, algorithm: CongestionControl) {
         self.shared.endpoints.set_congestion_control(algorithm);
@@ -241,6 +252,12 @@ impl Client {
     #[must_use]
     pub fn hedge_stats(&self) -> HedgeStats {
         self.session().counters.read_hedges()
+    }
+
+    /// How many of the bytes that [`stats`](Self::stats) counts as read and written have taken the local path.
+    #[must_use]
+    pub fn local_bytes(&self) -> u64 {
+        self.session().counters.local_bytes.read()
     }
 
     /// The writer ID of this connection.

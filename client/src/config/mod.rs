@@ -3,5 +3,6 @@
 pub(crate) mod cluster;
 pub(crate) mod cluster_file;
 pub(crate) mod host;
+pub(crate) mod local_path;
 pub(crate) mod locality;
 pub(crate) mod options;

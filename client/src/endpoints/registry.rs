@@ -6,6 +6,7 @@
 use super::{
     Direction, EndpointId,
     flow::{Flow, Pace},
+    local::LocalPaths,
     peer_settings::PeerSettings,
     provider::{LazyProvider, NotReady},
     rails::{RailKey, Rails, Route},
@@ -13,6 +14,7 @@ use super::{
     upkeep,
 };
 use crate::{
+    config::local_path::LocalPath,
     session::{Session, paths::Paths},
     stats::Counters,
 };
@@ -44,6 +46,7 @@ pub(crate) struct Endpoints {
     pub(super) domains: Arc<SharedDomains>,
     pub(super) settings: PeerSettings,
     pub(super) served: Connections,
+    pub(super) local: LocalPaths,
     /// The flows by node, rail and direction.
     pub(super) flows: Mutex<HashMap<(NodeId, u32, Direction), Arc<Flow>>>,
     pub(super) open: Mutex<HashMap<EndpointId, Arc<ClientEndpoint>>>,
@@ -59,6 +62,7 @@ impl Endpoints {
     pub(crate) fn new(
         provider: LazyProvider,
         rails: Rails,
+        local_path: LocalPath,
         write_window: Arc<Pool>,
         readers: [Arc<Pool>; 2],
         session: &Arc<Session>,
@@ -76,6 +80,7 @@ impl Endpoints {
             domains: Arc::default(),
             settings: PeerSettings::new(Arc::clone(session)),
             served: Connections::new(session),
+            local: LocalPaths::new(local_path),
             flows: Mutex::default(),
             open: Mutex::default(),
             aborts: Mutex::default(),
@@ -226,6 +231,7 @@ impl Endpoints {
     }
 
     pub(crate) fn close(&self) {
+        self.local.close();
         let all: Vec<_> = self.open.lock().drain().map(|(_, endpoint)| endpoint).collect();
         for endpoint in all {
             endpoint.close();

@@ -6,7 +6,7 @@
 use super::{Direction, EndpointId, Endpoints, rails::RailKey};
 use crate::session::paths::Traffic;
 use quarry_fabric::{
-    ClientEndpoint, FabricAddress, FabricError, LocalBuffer, OperationError, Pieces, RemoteSpan, Wait,
+    ClientEndpoint, FabricAddress, FabricError, LocalBuffer, OperationError, Pieces, PipeClient, RemoteSpan, Wait,
 };
 use quarry_proto::v1;
 use quarry_wire::{
@@ -82,8 +82,12 @@ impl Endpoints {
 
     /// Prepares to read the bytes that `node` has staged. They begin at offset 0, and belong to no region record.
     pub(crate) fn staged_source(&self, node: NodeId, staged: &v1::StagedPage) -> Result<Source, FabricError> {
-        let path =
-            self.read_path(node, staged.rail, &staged.provider, &staged.address, (staged.start, staged.read_key))?;
+        // The node may have more stripes than this client. Their connections then share an endpoint.
+        let stripe = staged.stripe as usize % self.stripes(&staged.provider);
+        let id = EndpointId { node, direction: Direction::Read, rail: staged.rail, stripe };
+        let address = FabricAddress::from_bytes(&staged.address)?;
+        let endpoint = self.endpoint(id, &address, &staged.provider)?;
+        let path = ReadPath { id, endpoint, address, base: staged.start, key: staged.read_key };
         Ok(Source { node, region: None, epoch: RegionEpoch(0), paths: vec![path], width: 1 })
     }
 
@@ -117,9 +121,17 @@ impl Endpoints {
             let path = other.as_deref().unwrap_or(&source.paths[worker % source.paths.len()]);
             let remote = RemoteSpan { address: path.base + offset, key: path.key, len: bytes };
             let aborts = *self.aborts.lock();
-            let outcome = {
-                let read = pin!(path.endpoint.read(&path.address, local.clone(), remote, wait));
-                self.supervise(path.id, &path.endpoint, read).await
+            let mut outcome = None;
+            if let Some(candidate) = self.local_path(source.node, &path.address, bytes) {
+                let read = |pipes| PipeClient::read(pipes, &path.address, &local, remote);
+                outcome = Box::pin(self.transfer_locally(&candidate, path.id, bytes, wait, read)).await;
+            }
+            let outcome = match outcome {
+                Some(outcome) => outcome,
+                None => {
+                    let read = pin!(path.endpoint.read(&path.address, local.clone(), remote, wait));
+                    self.supervise(path.id, &path.endpoint, read).await
+                }
             };
             let Err(error) = outcome else {
                 self.paths().record_success(source.node, Direction::Read);

@@ -9,7 +9,9 @@ use super::{Direction, EndpointId, Endpoints, rails};
 use crate::session::paths::Traffic;
 use bytes::Bytes;
 use futures::future::Either;
-use quarry_fabric::{Activity, ClientEndpoint, FabricAddress, LocalBuffer, OperationError, Pieces, RemoteSpan, Wait};
+use quarry_fabric::{
+    Activity, ClientEndpoint, FabricAddress, LocalBuffer, OperationError, Pieces, PipeClient, RemoteSpan, Wait,
+};
 use quarry_wire::{ids::NodeId, limits::RAILS_MAX};
 use std::{
     convert::Infallible,
@@ -53,29 +55,44 @@ impl Endpoints {
         let remote = RemoteSpan { address: target.at, key: target.key, len: bytes };
         let id =
             EndpointId { node: target.node, direction: Direction::Write, rail: target.rail, stripe: target.stripe };
-        let outcome = match self.endpoint(id, target.address, target.provider) {
-            Ok(endpoint) => {
-                let write = pin!(match (pieces.cloned(), lent) {
-                    (head, Some(lent)) => Either::Left(endpoint.write_lent(target.address, head, lent, remote, wait)),
-                    (Some(local), None) => Either::Right(endpoint.write(target.address, local, remote, wait)),
-                    (None, None) => unreachable!("a write has bytes"),
-                });
-                let outcome = self.supervise(id, &endpoint, write).await;
-                // The TCP provider `net` waits forever on a lane that closed during the handshake, even once a new lane
-                // has its port. The next write therefore gets a new endpoint.
-                let is_stuck = outcome == Err(OperationError::NotStarted) && endpoint.in_flight() == 0;
-                if is_stuck && !endpoint.provider().is_card() {
-                    // Writes that still wait keep the old endpoint until they end.
-                    self.open.lock().retain(|_, open| !Arc::ptr_eq(open, &endpoint));
-                }
-                outcome
-            }
-            Err(error) => Err(error.into()),
+        let mut outcome = None;
+        if let Some(candidate) = self.local_path(target.node, target.address, bytes) {
+            let write = |pipes| PipeClient::write(pipes, target.address, pieces, lent, remote);
+            outcome = Box::pin(self.transfer_locally(&candidate, id, bytes, wait, write)).await;
+        }
+        let outcome = match outcome {
+            Some(outcome) => outcome,
+            None => self.write_on_fabric(id, target, (pieces, lent), remote, wait).await,
         };
         if outcome.is_ok() {
             self.paths().record_success(target.node, Direction::Write);
             self.counters.writes.add(1);
             self.counters.written_bytes.add(bytes);
+        }
+        outcome
+    }
+
+    async fn write_on_fabric(
+        &self,
+        id: EndpointId,
+        target: &Target<'_>,
+        (pieces, lent): (Option<&Pieces<LocalBuffer>>, Option<&Bytes>),
+        remote: RemoteSpan,
+        wait: Wait,
+    ) -> Result<(), OperationError> {
+        let endpoint = self.endpoint(id, target.address, target.provider)?;
+        let write = pin!(match (pieces.cloned(), lent) {
+            (head, Some(lent)) => Either::Left(endpoint.write_lent(target.address, head, lent, remote, wait)),
+            (Some(local), None) => Either::Right(endpoint.write(target.address, local, remote, wait)),
+            (None, None) => unreachable!("a write has bytes"),
+        });
+        let outcome = self.supervise(id, &endpoint, write).await;
+        // The TCP provider `net` waits forever on a lane that closed during the handshake, even once a new lane has its
+        // port. The next write therefore gets a new endpoint.
+        let is_stuck = outcome == Err(OperationError::NotStarted) && endpoint.in_flight() == 0;
+        if is_stuck && !endpoint.provider().is_card() {
+            // Writes that still wait keep the old endpoint until they end.
+            self.open.lock().retain(|_, open| !Arc::ptr_eq(open, &endpoint));
         }
         outcome
     }

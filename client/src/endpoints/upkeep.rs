@@ -18,6 +18,7 @@ pub(crate) async fn close_idle(session: Arc<Session>, endpoints: Arc<Endpoints>)
             () = session.closing() => return,
             () = sleep(IDLE_PERIOD) => {}
         }
+        endpoints.local.close_unused();
         let all = endpoints.matching(|_, _| true);
         // A card takes milliseconds for each.
         drop(spawn_blocking(move || all.iter().for_each(|endpoint| endpoint.close_if_unused())));

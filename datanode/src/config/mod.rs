@@ -6,5 +6,5 @@ mod node;
 mod tier;
 
 pub(crate) use node::check_certificate;
-pub use node::{DataNodeConfig, KeySource, Labels, PortRange};
+pub use node::{DataNodeConfig, KeySource, Labels, LocalPathConfig, PortRange};
 pub use tier::DiskTierConfig;

@@ -3,7 +3,7 @@
 
 use super::DiskTierConfig;
 use crate::DataNodeError;
-use quarry_fabric::{Provider, RailName};
+use quarry_fabric::{Provider, RailName, UserGroup};
 use quarry_trust::{Limits, Trust};
 use quarry_wire::{
     certificate::{Certificate, Role},
@@ -45,6 +45,16 @@ pub struct Labels {
     pub host: String,
     /// A group of machines that fail together, such as a rack or a room.
     pub zone: String,
+}
+
+/// Who reaches a data node through its local path. By default those are the processes of its own user in its network
+/// namespace.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct LocalPathConfig {
+    /// A Unix socket in the file system, which other network namespaces can share.
+    pub socket: Option<PathBuf>,
+    /// Further users, who are trusted with all of the node's memory.
+    pub group: Option<UserGroup>,
 }
 
 /// The ports on which a data node's fabric endpoints listen.
@@ -144,6 +154,8 @@ pub struct DataNodeConfig {
     pub provider: Option<String>,
     /// The algorithm of the fabric's TCP sockets. `None` keeps the default.
     pub congestion_control: Option<quarry_fabric::CongestionControl>,
+    /// The local path.
+    pub local_path: LocalPathConfig,
     /// Time between two heartbeats to each meta node.
     pub heartbeat: Duration,
     /// Read key rotation interval, with 10% jitter.

@@ -532,9 +532,11 @@ async fn the_key_of_the_staging_area_ends_with_the_epoch_on_every_rail() {
     for rail in [RailId::FIRST, RailId(1)] {
         let reader = holdings.reader(REGION.index, rail).unwrap();
         reader.register_staging(&staging).unwrap();
-        let access = reader.staging_access(rail).unwrap();
-        let remote = RemoteSpan { address: access.base, key: access.key, len: SLAB_BYTES as u64 };
-        read(access.address, remote).await.unwrap();
+        reader.stripe_staging().unwrap();
+        let [first, second] = [0, 1].map(|stripe| reader.staging_access(rail, stripe).unwrap());
+        let remote = RemoteSpan { address: first.base, key: first.key, len: SLAB_BYTES as u64 };
+        read(first.address, remote).await.unwrap();
+        read(second.address, remote).await.unwrap();
         // The reader stays registered, as it does until the store has dropped it.
         old_keys.push((rail, remote, reader));
     }
@@ -542,8 +544,11 @@ async fn the_key_of_the_staging_area_ends_with_the_epoch_on_every_rail() {
     for (rail, remote, _) in &old_keys {
         let next = open(*rail);
         next.register_staging(&staging).unwrap();
-        let refused = read(next.address(), *remote).await;
-        assert!(matches!(refused, Err(OperationError::Failed { .. })), "{refused:?}");
+        next.stripe_staging().unwrap();
+        for stripe in [0, 1] {
+            let refused = read(next.staging_access(*rail, stripe).unwrap().address, *remote).await;
+            assert!(matches!(refused, Err(OperationError::Failed { .. })), "{refused:?}");
+        }
     }
 }
 

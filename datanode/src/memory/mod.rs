@@ -4,7 +4,8 @@
 //! enforce it. `holdings` combines the three, and `store` shares them behind one lock. `ports` and `mappings` keep
 //! an old key from working again. Each of the `rails` has lanes, readers and ports of its own. `zeroing` hides a
 //! slab's earlier contents from a limited writer, and `confirmed` lists the bytes that a limited reader may get.
-//! `reservations` has the journal space of the armed grants.
+//! `reservations` has the journal space of the armed grants. `local_path` lets clients on this host reach the same
+//! endpoints through pipes.
 
 pub(crate) mod arm_refusals;
 pub mod claims;
@@ -14,6 +15,7 @@ pub(crate) mod confirmed;
 mod fences;
 pub(crate) mod holdings;
 pub(crate) mod lanes;
+pub(crate) mod local_path;
 pub(crate) mod lock_budget;
 pub(crate) mod mappings;
 pub(crate) mod ports;

@@ -16,7 +16,7 @@ use crate::{
     memory::{claims::NodeTime, clock::Clock},
 };
 use parking_lot::Mutex;
-use quarry_fabric::{Endpoint, EndpointConfig, FabricError, Provider};
+use quarry_fabric::{Endpoint, EndpointConfig, FabricError, PipeServer, Provider};
 use quarry_wire::limits::GRANT_TTL_MAX;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -40,6 +40,8 @@ pub(crate) struct Ports {
     ip: Mutex<IpAddr>,
     /// The thread that serves stripe 0.
     first_poller: usize,
+    /// Also serves each endpoint, to clients on this host.
+    pipes: Option<Arc<PipeServer>>,
     clock: Clock,
     table: Mutex<Table>,
 }
@@ -62,12 +64,23 @@ impl Ports {
     pub(crate) fn new(config: EndpointConfig, range: Option<PortRange>, first_position: u16) -> Self {
         let table =
             Table { range, next_position: first_position.into(), endpoints: BTreeMap::new(), spent: BTreeMap::new() };
-        Self { ip: Mutex::new(config.bind), config, first_poller: 0, clock: Clock::start(), table: Mutex::new(table) }
+        Self {
+            ip: Mutex::new(config.bind),
+            config,
+            first_poller: 0,
+            pipes: None,
+            clock: Clock::start(),
+            table: Mutex::new(table),
+        }
     }
 
     /// Shifts the stripes over the threads, so that the rails do not all begin with the same one.
     pub(crate) fn served_from(self, first_poller: usize) -> Self {
         Self { first_poller, ..self }
+    }
+
+    pub(crate) fn with_pipes(self, pipes: Option<Arc<PipeServer>>) -> Self {
+        Self { pipes, ..self }
     }
 
     pub(crate) fn ip(&self) -> IpAddr {
@@ -115,6 +128,9 @@ impl Ports {
     pub(crate) fn open_at(&self, port: Option<u16>, stripe: usize) -> Result<Arc<Endpoint>, FabricError> {
         let config = EndpointConfig { bind: self.ip(), port, ..self.config.clone() };
         let endpoint = Arc::new(Endpoint::open_stripe(config, self.first_poller + stripe)?);
+        if let Some(pipes) = &self.pipes {
+            pipes.add(&endpoint);
+        }
         let mut table = self.table.lock();
         if let Some(port) = port
             && table.range.is_some()

@@ -51,11 +51,15 @@ pub(crate) struct Reader {
     further: Mutex<Vec<Registration>>,
     /// The node's staging area, on the first stripe.
     staging: OnceLock<Registration>,
+    /// The area on each further stripe, under the same key.
+    further_staging: Mutex<Vec<(FabricAddress, Registration)>>,
 }
 
 /// How peers read the staging area during one epoch.
+#[derive(Clone)]
 pub(crate) struct StagingAccess {
     pub(crate) rail: RailId,
+    pub(crate) stripe: u32,
     pub(crate) provider: String,
     pub(crate) address: FabricAddress,
     /// The remote address of offset 0.
@@ -83,7 +87,8 @@ impl Readers {
                 gate.close();
             } else if Some(readable.key()) != old_key {
                 let stripes = 1 + gate.further.lock().len();
-                let reader = Reader { gate, readable, further: Mutex::default(), staging: OnceLock::new() };
+                let (further, further_staging) = Default::default();
+                let reader = Reader { gate, readable, further, staging: OnceLock::new(), further_staging };
                 reader.open_stripes(stripes);
                 return Ok(reader);
             }
@@ -191,9 +196,35 @@ impl Reader {
         Ok(())
     }
 
-    pub(crate) fn staging_access(&self, rail: RailId) -> Option<StagingAccess> {
+    /// Registers the area, which the first stripe has, on all further ones. Blocks, and must not run twice at once.
+    pub(crate) fn stripe_staging(&self) -> Result<(), FabricError> {
+        let Some(staging) = self.staging.get() else { return Ok(()) };
+        let memory = staging.memory();
+        let registered = self.further_staging.lock().len();
+        for stripe in 1 + registered..self.gate.ports.provider().stripes() {
+            let register = |endpoint: Arc<Endpoint>| {
+                let further = endpoint.register(memory, 0..memory.len(), Access::RemoteRead, Some(staging.key()))?;
+                Ok((endpoint.address(), further))
+            };
+            match self.gate.stripe(stripe).and_then(register) {
+                Ok(further) => self.further_staging.lock().push(further),
+                Err(_) if self.is_closed() => break,
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    /// `None` unless the area is registered on `stripe`, which counts modulo the stripes of the provider.
+    pub(crate) fn staging_access(&self, rail: RailId, stripe: usize) -> Option<StagingAccess> {
         let (base, key) = self.staging.get().map(|staging| (staging.base(), staging.key()))?;
-        Some(StagingAccess { rail, provider: self.provider().to_owned(), address: self.address(), base, key })
+        let stripe = stripe % self.gate.ports.provider().stripes();
+        let address = match stripe.checked_sub(1) {
+            Some(further) => self.further_staging.lock().get(further)?.0.clone(),
+            None => self.address(),
+        };
+        let stripe = u32::try_from(stripe).expect("a provider has few stripes");
+        Some(StagingAccess { rail, stripe, provider: self.provider().to_owned(), address, base, key })
     }
 
     pub(crate) fn provider(&self) -> &str {

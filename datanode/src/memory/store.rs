@@ -232,14 +232,28 @@ impl Store {
     }
 
     /// How peers read the staging area on `rail`, if it is registered there in this epoch.
-    pub(crate) fn staging_access(&self, rail: RailId) -> Option<StagingAccess> {
-        self.lock().reader(STAGING_REGION, rail)?.staging_access(rail)
+    pub(crate) fn staging_access(&self, rail: RailId, stripe: usize) -> Option<StagingAccess> {
+        self.lock().reader(STAGING_REGION, rail)?.staging_access(rail, stripe)
     }
 
     /// Registers the staging area for the current epoch of the first region. Does nothing between epochs. Blocks.
-    pub(crate) fn register_staging(&self, memory: &Arc<Memory>, rail: RailId) -> Result<(), FabricError> {
-        let reader = self.lock().reader(STAGING_REGION, rail);
-        reader.map_or(Ok(()), |reader| reader.register_staging(memory))
+    pub(crate) fn register_staging(
+        &self,
+        memory: &Arc<Memory>,
+        rail: RailId,
+        stripe: usize,
+    ) -> Result<(), FabricError> {
+        let Some(reader) = self.lock().reader(STAGING_REGION, rail) else { return Ok(()) };
+        if reader.staging_access(rail, 0).is_none() {
+            reader.register_staging(memory)?;
+        }
+        // Without a further stripe, its reads take the first.
+        if stripe > 0
+            && let Err(error) = reader.stripe_staging()
+        {
+            tracing::debug!(%error, "the staging area is read through fewer stripes");
+        }
+        Ok(())
     }
 
     /// The rails with their readers, if there are several.

@@ -203,6 +203,7 @@ impl DataNode {
         tasks.spawn(stop.clone().run_until_cancelled_owned(encryption.retire_keys()));
         tasks.spawn(stop.clone().run_until_cancelled_owned(origins.follow_changes()));
         tasks.spawn(stop.clone().run_until_cancelled_owned(rail_upkeep::run(Arc::clone(&store), probe_memory)));
+        tasks.spawn(stop.clone().run_until_cancelled_owned(store.rails().local_path.clone().run()));
         if let Some(tier) = tier {
             tasks.spawn(stop.clone().run_until_cancelled_owned(tier.run()));
         }

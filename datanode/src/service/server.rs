@@ -332,11 +332,13 @@ impl Fabric for Service {
         rails.record_report(&request.get_ref().failed_rails);
         let settings = rails.cards().take(1).flat_map(|card| card.shared_settings()).map(setting).collect();
         let probe_target = if request.get_ref().opens_probe_target { self.probe_target.open().await } else { None };
+        let invite = || rails.local_path.invite(&Caller::of(request.extensions()));
+        let local_path = if request.get_ref().wants_local_path { Some(invite()) } else { None };
         let mut rails = self.store.describe_rails();
         if self.withholds_keys(&request) {
             rails.iter_mut().for_each(|rail| rail.readers.clear());
         }
-        Ok(Response::new(v1::DescribeFabricReply { settings, rails, probe_target }))
+        Ok(Response::new(v1::DescribeFabricReply { settings, rails, probe_target, local_path }))
     }
 }
 

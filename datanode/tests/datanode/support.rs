@@ -542,6 +542,7 @@ pub(crate) fn config(meta: &FakeMeta, id: NodeId, folder: &std::path::Path) -> D
         disk_tier: None,
         fabric_ports: None,
         congestion_control: None,
+        local_path: quarry_datanode::LocalPathConfig::default(),
         provider: None,
         heartbeat: Duration::from_millis(20),
         rotate_every: Duration::from_hours(24),

@@ -22,6 +22,7 @@ _OF_CONNECTION = {
     "retries": Family("quarry_client_retries", "Retries of calls, puts and reads."),
     "written_bytes": Family("quarry_client_fabric_written_bytes", "Bytes written to data nodes, all copies."),
     "read_bytes": Family("quarry_client_fabric_read_bytes", "Bytes read from data nodes."),
+    "local_bytes": Family("quarry_client_local_path_bytes", "Bytes that took the local path."),
     "fabric_failures": Family("quarry_client_fabric_failures", "Reads and writes that failed."),
     "hedged_reads": Family("quarry_client_hedged_reads", "Late reads that were also sent to another copy."),
     "damaged_copies": Family("quarry_client_damaged_copies", "Copies that failed verification."),

@@ -22,6 +22,8 @@ class Stats:
     """Late reads that were also sent to another copy."""
     damaged_copies: int
     """Copies that failed verification."""
+    local_bytes: int = 0
+    """Those of the written and read bytes that took the local path."""
 
 
 @dataclass(frozen=True)

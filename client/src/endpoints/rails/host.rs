@@ -213,7 +213,7 @@ pub(super) fn route_warning(route: &Route, routes: &[Option<Route>]) -> Option<S
 }
 
 /// The local address that routes to `peer`. Sends no packets.
-fn routed_address(peer: IpAddr) -> Option<IpAddr> {
+pub(in crate::endpoints) fn routed_address(peer: IpAddr) -> Option<IpAddr> {
     let any = if peer.is_ipv4() { IpAddr::V4(Ipv4Addr::UNSPECIFIED) } else { IpAddr::V6(Ipv6Addr::UNSPECIFIED) };
     let socket = UdpSocket::bind((any, 0)).ok()?;
     // The port does not matter: connecting a datagram socket only chooses a route.

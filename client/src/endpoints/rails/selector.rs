@@ -188,7 +188,7 @@ impl Rails {
     /// The probe target of the node of `record`, on the best of its rails. `None` if the node names none in time.
     pub(crate) async fn probe_target(&self, record: &RegionRecord, deadline: Instant) -> Option<RailKey> {
         let node = record.region.node;
-        let request = v1::DescribeFabricRequest { failed_rails: Vec::new(), opens_probe_target: true };
+        let request = v1::DescribeFabricRequest { opens_probe_target: true, ..Default::default() };
         let reply = self.session.control.try_node(node, rpc::describe_fabric(&request), deadline).await.ok()?;
         if let Some(target) = &reply.probe_target {
             return Some(RailKey::of_probe_target(0, &record.provider, target));
@@ -301,7 +301,7 @@ impl Rails {
                 let table = node_rails.table();
                 table.failed.iter().copied().filter(|rail| table.is_wanted(*rail)).collect()
             };
-            let request = v1::DescribeFabricRequest { failed_rails, opens_probe_target: false };
+            let request = v1::DescribeFabricRequest { failed_rails, ..Default::default() };
             let mut rails =
                 self.session.control.try_node(node, rpc::describe_fabric(&request), until).await.ok()?.rails;
             rails.truncate(RAILS_MAX);

@@ -10,7 +10,7 @@ use super::{
     verify::{self, VerifyReport},
 };
 use crate::cluster::{ClusterHandle, FIRST_SHARD};
-use quarry_client::{Client, Cluster, Namespace, NamespaceSpec, Options, PutItem};
+use quarry_client::{Client, Cluster, LocalPath, Namespace, NamespaceSpec, Options, PutItem};
 use quarry_tools_common::exit::Failure;
 use std::{
     process::{Command, Stdio},
@@ -71,7 +71,9 @@ pub(super) async fn run_phases(args: &DemoArgs, cluster: &mut dyn ClusterHandle)
 
 async fn connect(cluster: &dyn ClusterHandle) -> Result<Client, Failure> {
     let options = Options { timeout: OPERATION_TIMEOUT, ..Options::default() };
-    Ok(Client::connect(Cluster::from_file(cluster.cluster_file())?, options).await?)
+    let builder = Client::builder(Cluster::from_file(cluster.cluster_file())?).options(options);
+    // The demo shows the fabric, although its nodes are on this host.
+    Ok(builder.local_path(LocalPath::Off).connect().await?)
 }
 
 /// Writes round one and closes the client, so that its seals are counted. Returns the seconds spent in puts and the

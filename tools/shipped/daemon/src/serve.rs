@@ -16,11 +16,11 @@ use crate::{
 };
 use quarry_client::Cluster;
 use quarry_datanode::{
-    DataNode, DataNodeConfig, KeySource, Labels, PortRange, check_room_for_encryption,
+    DataNode, DataNodeConfig, KeySource, Labels, LocalPathConfig, PortRange, check_room_for_encryption,
     journal::{self, JournalConfig},
 };
 use quarry_encryption::{KeyError, KeyStore, KeyStoreFile};
-use quarry_fabric::{CongestionControl, Provider};
+use quarry_fabric::{CongestionControl, Provider, UserGroup};
 use quarry_keys::identity::Identity;
 use quarry_meta::{Fault, FaultCause, MetaConfig, MetaNode, Timing, Watermarks};
 use quarry_tools_common::{
@@ -166,6 +166,10 @@ pub async fn datanode(args: &DaemonArgs, log_format: Option<LogFormat>) -> Resul
         Some(name) => CongestionControl::named(name).map(Some).map_err(|it| format!("fabric.congestion_control: {it}")),
         None => CongestionControl::from_environment().map_err(|it| format!("{}: {it}", CongestionControl::VARIABLE)),
     };
+    let group = file.fabric.local_group.as_ref().map(|name| {
+        UserGroup::named(name).ok_or_else(|| format!("fabric.local_group: this host has no group {name:?}"))
+    });
+    let group = group.transpose().map_err(Failure::error)?;
     // A local cluster is for trials, has one machine, and stops as a whole.
     let is_local = is_local(&file.node.cluster);
     let drain_timeout = file.cache.drain_timeout.unwrap_or(if is_local { Duration::ZERO } else { DRAIN_TIMEOUT });
@@ -192,6 +196,7 @@ pub async fn datanode(args: &DaemonArgs, log_format: Option<LogFormat>) -> Resul
         fabric_ports: file.fabric.ports.as_deref().and_then(PortRange::parse),
         provider: file.fabric.provider,
         congestion_control: congestion_control.map_err(Failure::error)?,
+        local_path: LocalPathConfig { socket: file.fabric.local_socket, group },
         heartbeat: ms(file.membership.heartbeat_ms),
         rotate_every: file.fabric.rotate_every,
         lanes_max: file.fabric.lanes_max,

@@ -282,6 +282,14 @@ pub struct FabricSection {
     /// TCP congestion control of its sockets, such as "reno". By default `QUARRY_CONGESTION_CONTROL`, or else the host's.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub congestion_control: Option<String>,
+    /// A Unix socket for the local path, which clients in other containers mount at the same path. By default only
+    /// clients in the node's network namespace reach it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub local_socket: Option<PathBuf>,
+    /// The name or number of a group whose processes may use the local path, besides those of the node's own user. They
+    /// can keep reading the node's memory after their credentials are revoked.
+    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "super::units::name_or_number")]
+    pub local_group: Option<String>,
     /// Maximum number of open lanes on each rail. Further writers share lanes.
     pub lanes_max: usize,
     /// Rotation interval of the read keys, with 10% jitter. A client whose certificate has expired can read the node's
@@ -298,6 +306,8 @@ impl Default for FabricSection {
             ports: None,
             provider: None,
             congestion_control: None,
+            local_socket: None,
+            local_group: None,
             lanes_max: LANES_MAX,
             rotate_every: Duration::from_hours(24),
         }

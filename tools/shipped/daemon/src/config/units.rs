@@ -63,6 +63,20 @@ pub(super) fn list<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<String>, D:
     })
 }
 
+/// Reads `"engines"` or `2000`.
+pub(super) fn name_or_number<'de, D: Deserializer<'de>>(from: D) -> Result<Option<String>, D::Error> {
+    #[derive(Deserialize)]
+    #[serde(untagged, expecting = "expected a name or a number")]
+    enum Identifier {
+        Name(String),
+        Number(u32),
+    }
+    Ok(Some(match Identifier::deserialize(from)? {
+        Identifier::Name(name) => name,
+        Identifier::Number(number) => number.to_string(),
+    }))
+}
+
 struct Bytes {
     suffix: &'static str,
     expected: &'static str,

@@ -130,6 +130,7 @@ impl ConfigFile for DataNodeFile {
         self.encryption.resolve_paths(base);
         self.origin.resolve_paths(base);
         self.cache.folder = self.cache.folder.take().map(|folder| base.join(folder));
+        self.fabric.local_socket = self.fabric.local_socket.take().map(|socket| base.join(socket));
     }
     fn first_invalid(&self) -> Option<InvalidSetting> {
         for (key, label) in [("labels.host", &self.labels.host), ("labels.zone", &self.labels.zone)] {

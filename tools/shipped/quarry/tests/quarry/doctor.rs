@@ -55,7 +55,7 @@ async fn doctor_checks_every_node_and_names_a_dead_one() {
     let named = ["--cluster", cluster.to_str().unwrap()];
     let (output, report) = doctor(&named, dir.path());
     assert_eq!(code(&output), 0, "{report}");
-    for check in ["meta node", "data node", "fabric read", "clock skew"] {
+    for check in ["meta node", "data node", "fabric read", "local path", "clock skew"] {
         let found = of(&report, check);
         assert_eq!((found.len(), &found[0]["state"]), (1, &"ok".into()), "{check}: {report}");
     }

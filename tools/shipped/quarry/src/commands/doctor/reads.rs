@@ -5,11 +5,11 @@
 use super::finding::Finding;
 use futures::{TryFutureExt as _, future::join_all};
 use quarry_admin::{regions, regions::Known};
-use quarry_client::{Client, Cluster, Options, PathError, PathProbe, RailProbe};
+use quarry_client::{Client, Cluster, LocalPathProbe, Options, PathError, PathProbe, RailProbe};
 use quarry_fabric::FabricAddress;
 use quarry_tools_common::output::plural;
 use quarry_trust::{Names, Trust};
-use std::{io::ErrorKind, net::SocketAddr, time::Duration};
+use std::{collections::BTreeMap, io::ErrorKind, net::SocketAddr, time::Duration};
 use tokio::net::TcpStream;
 
 const CHECK: &str = "fabric read";
@@ -29,7 +29,7 @@ enum Evidence {
 }
 
 pub(super) async fn check(cluster: &Cluster, trust: &Trust, timeout: Duration) -> Vec<Finding> {
-    let (known, probes, rails) = match probe(cluster, trust, timeout).await {
+    let (known, probes, rails, local) = match probe(cluster, trust, timeout).await {
         Ok(found) => found,
         Err(why) => return vec![Finding::warn(CHECK, format!("skipped: {why}"), "fix that, and the other findings")],
     };
@@ -49,7 +49,8 @@ pub(super) async fn check(cluster: &Cluster, trust: &Trust, timeout: Duration) -
     let mut records = probes.iter().filter_map(|probe| known.first_record(probe.node));
     let is_card = records.any(|record| !super::fabric::SOFTWARE.contains(&record.provider.as_str()));
     let limits = super::machine::check_client_limits(probes.len(), is_card);
-    passed.into_iter().chain(failures.into_iter().flatten()).chain(of_rails(&rails)).chain([limits]).collect()
+    let paths = of_rails(&rails).into_iter().chain(of_local_paths(&local));
+    passed.into_iter().chain(failures.into_iter().flatten()).chain(paths).chain([limits]).collect()
 }
 
 fn name(known: &Known) -> &'static str {
@@ -77,11 +78,36 @@ fn of_rails(probes: &[RailProbe]) -> Vec<Finding> {
     findings
 }
 
+/// Says which path large transfers take to the data nodes on this host. Either is fine.
+fn of_local_paths(probes: &[LocalPathProbe]) -> Vec<Finding> {
+    const CHECK: &str = "local path";
+    if probes.is_empty() {
+        return vec![Finding::ok(
+            CHECK,
+            "not in use: no data node has an address of this host, or the label QUARRY_HOST",
+        )];
+    }
+    let mut by_outcome: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for LocalPathProbe { node, outcome, .. } in probes {
+        by_outcome.entry(outcome).or_default().push(node.0.to_string());
+    }
+    let describe = |(outcome, nodes): (&Result<(), String>, Vec<String>)| {
+        let nodes = format!("data node{} {}", if nodes.len() == 1 { "" } else { "s" }, nodes.join(", "));
+        match outcome {
+            Ok(()) => Finding::ok(CHECK, format!("in use: large transfers with {nodes} go through pipes")),
+            Err(why) => {
+                Finding::ok(CHECK, format!("not in use: transfers with {nodes} take the fabric, because {why}"))
+            }
+        }
+    };
+    by_outcome.into_iter().map(describe).collect()
+}
+
 async fn probe(
     cluster: &Cluster,
     trust: &Trust,
     timeout: Duration,
-) -> Result<(Known, Vec<PathProbe>, Vec<RailProbe>), String> {
+) -> Result<(Known, Vec<PathProbe>, Vec<RailProbe>, Vec<LocalPathProbe>), String> {
     // A client's timeout includes its DNS lookups, so it gets extra time. If the meta nodes do not answer, the request
     // for the regions still fails after `timeout`.
     let options = Options { timeout: timeout + Names::LOOKUP_MAX, ..Options::default() };
@@ -91,7 +117,9 @@ async fn probe(
     )?;
     let limit = probe_limit(known.nodes.iter().filter(|node| node.alive).count(), timeout);
     let paths = client.probe_paths(limit).await.map_err(|error| error.to_string())?;
-    Ok((known, paths, client.probe_rails(limit).await.map_err(|error| error.to_string())?))
+    let (rails, local) =
+        tokio::try_join!(client.probe_rails(limit), client.probe_local_paths()).map_err(|error| error.to_string())?;
+    Ok((known, paths, rails, local))
 }
 
 /// Divides `timeout` among the probes that run one after another, because all nodes may be unreachable.
