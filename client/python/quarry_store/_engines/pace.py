@@ -80,7 +80,7 @@ class LoadRate:
             # A load that has ended may have done so at any time in the step, so that step does not count.
             busy_seconds += now - self._observed_at
 
-        self._observed_at = now
+        seen_at, self._observed_at = self._observed_at, now
         self._last = _Mark(busy_seconds, read_bytes)
         if not self._marks or busy_seconds - self._marks[-1].busy_seconds >= _MARK_SECONDS:
             self._marks.append(self._last)
@@ -88,7 +88,8 @@ class LoadRate:
 
         # Only another load can show that a slow cluster has recovered. A brief stall is soon forgotten.
         if not is_loading:
-            self._valid_until = now + min(4 * (now - self._loading_since), _VERDICT_SECONDS_MAX)
+            # An engine that has been idle learns only now of an end that may be long ago.
+            self._valid_until = min(now + 4 * (now - self._loading_since), seen_at + _VERDICT_SECONDS_MAX)
             self._loading_since = None
 
     def exceeds(self, now: float, size_bytes: int, seconds: float) -> bool:

@@ -39,6 +39,13 @@ def test_a_slow_cluster_gets_another_try_after_four_times_its_last_load() -> Non
     assert not rate.exceeds(111, 1, 1)
 
 
+def test_a_stall_before_an_idle_time_costs_no_hit_after_it() -> None:
+    rate = LoadRate()
+    for second, is_loading in [(100, True), (101, True), (700, False)]:
+        rate.observe(second, 0, is_loading=is_loading)
+    assert not rate.exceeds(700, 1, 1)
+
+
 def test_a_name_in_constant_use_is_still_due_once_per_period() -> None:
     recent = RecentNames(2)
     assert [second for second in range(6) if recent.add(second, [b"name"])] == [0, 2, 4]
