@@ -14,7 +14,8 @@ from vllm.v1.kv_offload.base import LookupResult, OffloadKey
 from .._core.unused import UnusedCause
 from ..blocks import BlockClient, Job, Outcome
 
-_JOB_KEYS_MAX = 2048
+# The client asks for this many at a time. In a larger job, the first request would wait for the answers of all.
+_JOB_VALUES_MAX = 2048
 
 
 @dataclass(slots=True, eq=False)
@@ -91,8 +92,9 @@ class Lookups:
 
     def send(self) -> None:
         """Starts the lookups of the new answers."""
-        while batch := self._unsent[:_JOB_KEYS_MAX]:
-            del self._unsent[:_JOB_KEYS_MAX]
+        chunks = max(_JOB_VALUES_MAX // len(self._shards), 1)
+        while batch := self._unsent[:chunks]:
+            del self._unsent[:chunks]
             now = time.monotonic()
             for answer in batch:
                 answer.sent_at = now
