@@ -1,6 +1,5 @@
 """`QuarryConnector` with long prompts and many users. `tools/test-engine` runs these tests."""
 
-import time
 from contextlib import closing
 from pathlib import Path
 
@@ -10,7 +9,7 @@ from quarry_store import LocalCluster, Namespace
 from support import MIB, ROOT
 
 # Its import skips these tests in a release without the connector.
-from test_vllm_connector import SMALL, folder, layers, parallel, prefill, start, step_tokens
+from test_vllm_connector import SMALL, folder, hand_over, layers, parallel, start, step_tokens
 from vllm_rig import Start, prompt
 
 __all__ = ["folder", "start"]
@@ -23,11 +22,7 @@ def test_a_hundred_handovers_of_16000_tokens_compute_at_most_their_last_chunk(st
     first = start(layers=layers(), adjust=step_tokens(8192), **settings, **sizes)
     second = start(layers=layers(ranks=2), adjust=parallel(2), **settings, **sizes)
     for number in range(100):
-        text = prompt(number, 1010)[: 16000 + number]
-        request = second.add(text, **prefill(first, text))
-        while request not in second.cached_tokens:
-            first.step(), second.step(), time.sleep(0.002)
-        assert len(text) - second.finish(request) <= 128
+        assert hand_over(first, second, prompt(number, 1010)[: 16000 + number]) <= 128
     assert second.counted("handovers") == {"complete": 100}
 
 

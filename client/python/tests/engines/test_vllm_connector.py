@@ -98,6 +98,13 @@ def prefill(engine: Ranks, tokens: list[int]) -> dict[str, Any]:
     return engine.replies[request].kv_transfer_params
 
 
+def hand_over(first: Ranks, second: Ranks, tokens: list[int]) -> int:
+    """Returns how many of the tokens the second engine has computed."""
+    request = second.add(tokens, **prefill(first, tokens))
+    second.step_until(lambda: request in second.cached_tokens, first)
+    return len(tokens) - second.finish(request)
+
+
 # Models and parallelism
 
 
@@ -242,6 +249,15 @@ def test_an_unknown_prompt_costs_a_lookup_of_its_head(small: Start) -> None:
     assert engine.counted("blocks_requested") == {"lookup": 64, "store": 100 * HEADS}
 
 
+def test_a_queue_of_hits_is_looked_up_in_jobs_of_one_round_trip(small: Start) -> None:
+    prompts = [prompt(number, 200) for number in range(7)]
+    serve(small(pool=1024), prompts)
+    engine = small()
+    with spy(engine, "lookup") as lookup:
+        assert serve(engine, prompts) == [200] * 7
+    assert max(len(it.args[0]) for it in lookup.call_args_list) == 2048
+
+
 def test_hits_load_while_the_batch_is_full(small: Start) -> None:
     def adjust(config: VllmConfig) -> None:
         config.scheduler_config.max_num_seqs, config.scheduler_config.max_num_inflight_kv_loads = 1, 4
@@ -311,11 +327,7 @@ def test_a_reader_stores_and_promises_nothing(small: Start, namespace: Namespace
 def test_a_decoder_waits_for_the_stores_that_a_reply_has_promised(small: Start, kind: str) -> None:
     first, second = small(layers=layers(kind), pool=8), small(layers=layers(kind, 2), adjust=parallel(2), extra_wait=0)
     for number, tokens in enumerate([1024, 1025, 1055, 20]):
-        text = prompt(number, 70)[:tokens]
-        request = second.add(text, **prefill(first, text))
-        while request not in second.cached_tokens:
-            first.step(), second.step(), time.sleep(0.002)
-        assert tokens - second.finish(request) <= 2 * BLOCK_TOKENS
+        assert hand_over(first, second, prompt(number, 70)[:tokens]) <= 2 * BLOCK_TOKENS
     assert second.counted("handovers") == {"complete": 4}
 
 

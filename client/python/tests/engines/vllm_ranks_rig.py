@@ -7,7 +7,6 @@ checks the stamps of every hit. As on a GPU, a copy happens some time after its 
 import copy
 import ctypes
 import pickle
-import shlex
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Iterator, Sequence
@@ -16,13 +15,12 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-from vllm_rig import BLOCK_TOKENS, CHUNK_BYTES, CHUNK_TOKENS, FULL, GPU_BYTES, Adjust, Engine, Layers, Start
+from vllm_rig import BLOCK_TOKENS, CHUNK_BYTES, CHUNK_TOKENS, Adjust, Engine, Layers, Start
 
 # isort: split
 import numpy as np
 import pytest
 import torch
-from pydantic import TypeAdapter
 from vllm.config import KVTransferConfig, ModelConfig, VllmConfig
 from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
 from vllm.distributed.kv_transfer.kv_connector.utils import KVOutputAggregator
@@ -36,10 +34,10 @@ from vllm.v1.worker.utils import allocate_kv_cache
 
 from quarry_store import LocalCluster, Namespace
 from quarry_store.vllm_connector import QuarryConnector
-from support import code_blocks, eventually
-from vllm_rig import model_config, new_core
+from support import eventually
+from vllm_rig import first_config, new_core, starting
 
-# vLLM polls a worker during a step while a load is running.
+# While a load is running, vLLM also polls during a step, but only ranks with processes of their own, and no pipeline.
 POLL_SECONDS = 0.002
 
 
@@ -139,6 +137,11 @@ class Rank:
                 self._layers.append((group_index, tensors[name].view(torch.int64).numpy(), places))
         self._finished: set[str] = set()
         self._failed: set[str] = set()
+
+    def touch_memory(self) -> None:
+        """Takes the page faults now, because a device and a pinned pool have none."""
+        for memory in (np.asarray(self.worker.pool.memory), *(pages for _, pages, _ in self._layers)):
+            memory.fill(0)
 
     def begin_step(self, plan: Any) -> None:
         metadata = pickle.loads(pickle.dumps(plan.kv_connector_metadata))
@@ -262,12 +265,13 @@ class Ranks(Engine):
                     self.counters.update({(name, *labels): value for labels, value in series.items()})
         return not self.scheduler.has_requests()
 
-    def step_until(self, check: Callable[[], object]) -> None:
-        """Steps about as often as an idle engine does."""
+    def step_until(self, check: Callable[[], object], *others: Engine) -> None:
+        """Steps about as often as an idle engine does, and in turn with `others`."""
         deadline = time.monotonic() + 60
         while not check():
             assert time.monotonic() < deadline, "still false after 60 s"
-            self.step()
+            for engine in (*others, self):
+                engine.step()
             time.sleep(POLL_SECONDS)
 
     def finish(self, request: str) -> int | None:
@@ -287,7 +291,9 @@ class Ranks(Engine):
         self._forward(plan)
         for rank in self.ranks:
             rank.start_transfers()
-        while plan.has_pending_kv_transfers and time.monotonic() + POLL_SECONDS < until:
+        parallel = self.core.vllm_config.parallel_config
+        polls = plan.has_pending_kv_transfers and len(self.ranks) > 1 and parallel.pipeline_parallel_size == 1
+        while polls and time.monotonic() + POLL_SECONDS < until:
             time.sleep(POLL_SECONDS)
             for rank in self.ranks:
                 rank.poll()
@@ -309,9 +315,7 @@ class Ranks(Engine):
 
 
 def documented_config(settings: dict[str, object]) -> KVTransferConfig:
-    *_, option, text = shlex.split(code_blocks("docs/use/engines/vllm.md", "sh")[0])
-    assert option == "--kv-transfer-config"
-    config = TypeAdapter(KVTransferConfig).validate_json(text)
+    config = first_config("docs/use/engines/vllm.md")
     config.kv_connector_extra_config.update(settings)
     return config
 
@@ -319,36 +323,18 @@ def documented_config(settings: dict[str, object]) -> KVTransferConfig:
 @pytest.fixture
 def start(folder: Path, cluster: LocalCluster, namespace: Namespace) -> Iterator[Start]:
     """Like the tier's fixture, with a pool in the place of the CPU tier. `wrap` may replace the connector's JSON."""
-    with ExitStack() as cleanup:
 
-        def start(
-            own_cluster: LocalCluster | None = None,
-            *,
-            layers: Layers = FULL,
-            cpu_chunks: int = 16,
-            gpu_bytes: int = GPU_BYTES,
-            model: dict[str, object] | None = None,
-            connector: dict[str, object] | None = None,
-            adjust: Adjust = lambda _: None,
-            adjust_rank: Adjust = lambda _: None,
-            wrap: Callable[[KVTransferConfig], KVTransferConfig] = lambda it: it,
-            path: Path = folder,
-            stages: Sequence[int] = (),
-            is_in_process: bool = False,
-            waits_for_files: bool = True,
-            **settings: object,
-        ) -> Ranks:
-            defaults = {"cluster": str((own_cluster or cluster).file), "budget": 30, "extra_wait": 60}
-            defaults["pool_bytes"] = cpu_chunks * CHUNK_BYTES
-            defaults["blocks_per_chunk"] = (connector or {}).get("blocks_per_chunk", CHUNK_TOKENS // BLOCK_TOKENS)
-            if own_cluster is None:
-                defaults["namespace"] = namespace.name
-            transfer = wrap(documented_config(defaults | settings))
-            options = {"adjust_rank": adjust_rank, "stages": stages, "is_in_process": is_in_process}
-            engine = Ranks(model_config(path, **model or {}), layers, transfer, adjust, gpu_bytes, **options)
-            cleanup.callback(engine.close)
-            if waits_for_files:
-                engine.wait_for_files()
-            return engine
+    def new_engine(
+        core: dict[str, Any],
+        cpu_chunks: int,
+        connector: dict[str, object],
+        *,
+        adjust_rank: Adjust = lambda _: None,
+        wrap: Callable[[KVTransferConfig], KVTransferConfig] = lambda it: it,
+        **settings: object,
+    ) -> Ranks:
+        blocks = connector.get("blocks_per_chunk", CHUNK_TOKENS // BLOCK_TOKENS)
+        sizes = {"pool_bytes": cpu_chunks * CHUNK_BYTES, "blocks_per_chunk": blocks}
+        return Ranks(transfer=wrap(documented_config(sizes | settings)), adjust_rank=adjust_rank, **core)
 
-        yield start
+    yield from starting(new_engine, folder, cluster, namespace)

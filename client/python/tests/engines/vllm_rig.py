@@ -92,10 +92,15 @@ class EmptyForCausalLM(torch.nn.Module):
     def compute_logits(self, hidden_states: torch.Tensor) -> None: ...
 
 
-def documented_config(cpu_chunks: int, settings: dict[str, object], connector: dict[str, object]) -> KVTransferConfig:
-    *_, option, text = shlex.split(code_blocks("docs/use/engines/vllm-tier.md", "sh")[0])
+def first_config(page: str) -> KVTransferConfig:
+    """The configuration in the first command of a guide."""
+    *_, option, text = shlex.split(code_blocks(page, "sh")[0])
     assert option == "--kv-transfer-config"
-    config = TypeAdapter(KVTransferConfig).validate_json(text)
+    return TypeAdapter(KVTransferConfig).validate_json(text)
+
+
+def documented_config(cpu_chunks: int, settings: dict[str, object], connector: dict[str, object]) -> KVTransferConfig:
+    config = first_config("docs/use/engines/vllm-tier.md")
     sizes = {"cpu_bytes_to_use": cpu_chunks * CHUNK_BYTES, "blocks_per_chunk": CHUNK_TOKENS // BLOCK_TOKENS}
     config.kv_connector_extra_config.update(sizes | connector)
     config.kv_connector_extra_config["secondary_tiers"][0].update(settings)
@@ -305,7 +310,14 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def start(folder: Path, cluster: LocalCluster, namespace: Namespace) -> Iterator[Start]:
-    """Starts engines that share a namespace. `model` has options of the model, and `settings` are the tier's."""
+    def new_engine(core: dict[str, Any], cpu_chunks: int, connector: dict[str, object], **settings: object) -> Engine:
+        return Engine(new_core(transfer=documented_config(cpu_chunks, settings, connector), **core))
+
+    yield from starting(new_engine, folder, cluster, namespace)
+
+
+def starting(new_engine: Start, folder: Path, cluster: LocalCluster, namespace: Namespace) -> Iterator[Start]:
+    """Starts engines that share a namespace. `model` has options of the model, and `settings` are Quarry's."""
     with ExitStack() as cleanup:
 
         def start(
@@ -326,11 +338,10 @@ def start(folder: Path, cluster: LocalCluster, namespace: Namespace) -> Iterator
             defaults = {"cluster": str((own_cluster or cluster).file), "budget": 30, "extra_wait": 60}
             if own_cluster is None:
                 defaults["namespace"] = namespace.name
-            transfer = documented_config(cpu_chunks, defaults | settings, connector or {})
-            config = model_config(path, **model or {})
-            core = new_core(config, layers, transfer, adjust, gpu_bytes, stages=stages, is_in_process=is_in_process)
-            cleanup.callback(core.scheduler.shutdown)
-            engine = Engine(core)
+            core = {"model": model_config(path, **model or {}), "layers": layers, "adjust": adjust}
+            core |= {"gpu_bytes": gpu_bytes, "stages": stages, "is_in_process": is_in_process}
+            engine = new_engine(core, cpu_chunks, connector or {}, **defaults | settings)
+            cleanup.callback(engine.close)
             if waits_for_files:
                 engine.wait_for_files()
             return engine

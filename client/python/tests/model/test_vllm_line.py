@@ -15,9 +15,12 @@ import quarry_store
 from quarry_store import LocalCluster
 from quarry_store._engines.releases import parse_release
 from support import eventually, frozen, nodes
+from test_vllm_server import ROUNDING, cluster
 from vllm_models import write_even_heads, write_recurrent, write_sliding_window
 from vllm_server import BLOCK_TOKENS, CONNECTOR_GUIDE, HOST, Answer, Server, documented_transfer, free_port, serve
 from weights import download, write_twin
+
+__all__ = ["cluster"]
 
 pytestmark = [
     pytest.mark.timeout(3600),
@@ -26,8 +29,6 @@ pytestmark = [
 
 LINE = documented_transfer(Path(), CONNECTOR_GUIDE)
 CHUNK_TOKENS = 128
-# A cold run adds up the same products in another order.
-ROUNDING = 1e-3
 # What the proxies for NIXL send to a prefill server.
 PREFILL = {"do_remote_decode": True, "do_remote_prefill": False, "remote_engine_id": None, "remote_block_ids": None}
 
@@ -74,14 +75,6 @@ def two_nodes(cluster: LocalCluster, model: Path, second_folder: Path) -> Iterat
         start(cluster, model, *flags, "0", wrapper=host(model)) as server,
     ):
         yield server
-
-
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[LocalCluster]:
-    with quarry_store.up(data_nodes=1, memory="2GiB") as cluster:
-        with cluster.connect() as client:
-            client.create_namespace("kv", copies=1)
-        yield cluster
 
 
 @pytest.fixture(scope="module")
