@@ -17,7 +17,7 @@ import random
 import shlex
 import subprocess
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext
 from itertools import product
 from pathlib import Path
 from statistics import median
@@ -28,7 +28,7 @@ import quarry_store
 from harness.command_line import output_file, write_figures
 from quarry_store.blocks import BlockClient
 from servers.vllm_model import BLOCK_BYTES, PROMPT_TOKENS_MAX, Log, Server
-from support import code_blocks
+from support import code_blocks, frozen, nodes
 from vllm_rig import BLOCK_TOKENS, write_model
 
 TURNS = 3
@@ -77,7 +77,10 @@ WORKLOADS: dict[str, Callable[[random.Random, int, int], Iterator[Turn]]] = {
 }
 
 
-def measure(servers: list[Server], workload: str, users: int, tokens: int, link_mbit: int | None = None) -> Result:
+def measure(
+    servers: list[Server], workload: str, users: int, tokens: int, fault: AbstractContextManager[None] | None = None
+) -> Result:
+    """`fault` holds after the first turn."""
     draw = random.Random(0)
     first, *later = WORKLOADS[workload](draw, users, tokens)
     cold, warm = Log(), Log()
@@ -86,7 +89,7 @@ def measure(servers: list[Server], workload: str, users: int, tokens: int, link_
         server.serve([draw.choices(VOCABULARY, k=tokens)], 1, cold)
     servers[0].serve(first.prompts, users, cold)
 
-    with limited_link(link_mbit):
+    with fault or nullcontext():
         for number, turn in enumerate(later, 1):
             servers[number % 2].serve(turn.prompts, users, warm)
 
@@ -96,10 +99,7 @@ def measure(servers: list[Server], workload: str, users: int, tokens: int, link_
 
 
 @contextmanager
-def limited_link(mbit: int | None) -> Iterator[None]:
-    if mbit is None:
-        yield
-        return
+def limited_link(mbit: int) -> Iterator[None]:
     subprocess.run(f"tc qdisc add dev lo root tbf rate {mbit}mbit burst 128kb latency 50ms".split(), check=True)
     try:
         yield
@@ -107,12 +107,14 @@ def limited_link(mbit: int | None) -> Iterator[None]:
         subprocess.run(["tc", "qdisc", "delete", "dev", "lo", "root"], check=True)
 
 
-def start_store(cleanup: ExitStack, store: str, used_bytes: int, in_use: float | None) -> dict[str, object] | None:
-    """Returns the settings for a workload of `used_bytes`. With `in_use`, that is its share of a full cache."""
+def start_store(
+    cleanup: ExitStack, store: str, used_bytes: int, in_use: float | None
+) -> tuple[dict[str, object] | None, list[int]]:
+    """Returns the settings and the data nodes. With `in_use`, `used_bytes` are that share of a full cache."""
     if store == "none":
-        return None
+        return None, []
     if store == "files":
-        return {"type": "fs", "root_dir": cleanup.enter_context(TemporaryDirectory())}
+        return {"type": "fs", "root_dir": cleanup.enter_context(TemporaryDirectory())}, []
 
     mib = (1 + (used_bytes >> 30)) << 10 if in_use is None else int(used_bytes / in_use / DATA_NODES) >> 20
     if mib < REGION_MIB_MIN:
@@ -122,7 +124,8 @@ def start_store(cleanup: ExitStack, store: str, used_bytes: int, in_use: float |
         client.create_namespace("kv", copies=1)
     if in_use is not None:
         fill(cluster.file, DATA_NODES * mib)
-    return {**(RECIPE["secondary_tiers"][0] if store == "quarry" else {}), "cluster": str(cluster.file)}
+    settings = RECIPE["secondary_tiers"][0] if store == "quarry" else {}
+    return {**settings, "cluster": str(cluster.file)}, nodes(cluster, "data")
 
 
 def fill(cluster: Path, mib: int) -> None:
@@ -142,7 +145,9 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--block-kib", type=int, default=BLOCK_BYTES >> 10, help="128 gives chunks of 1 MiB")
     parser.add_argument("--in-use", type=float, help="fills the cache first; the share that the workload needs")
     parser.add_argument("--extra-wait", type=float, help="Quarry's setting; 60 takes every hit, however slow")
-    parser.add_argument("--link-mbit", type=int, help="slows the cluster after the first turn; the GPU equals 61")
+    faults = parser.add_mutually_exclusive_group()
+    faults.add_argument("--link-mbit", type=int, help="slows the cluster after the first turn; the GPU equals 61")
+    faults.add_argument("--frozen-node", action="store_true", help="stops one of two data nodes after the first turn")
     parser.add_argument("--out", type=output_file, help="a JSON file to write too")
     args = parser.parse_args()
 
@@ -171,12 +176,14 @@ def main() -> None:
             *_, last = WORKLOADS[workload](random.Random(0), users, args.tokens)
             prompts = last.prompts if workload == "conversations" else last.prompts[:1]
             used_bytes = sum(map(len, prompts)) // BLOCK_TOKENS * block_bytes
-            own = start_store(cleanup, store, used_bytes, args.in_use)
+            own, data_nodes = start_store(cleanup, store, used_bytes, args.in_use)
             if own and "cluster" in own:
                 own["extra_wait"] = args.extra_wait
             settings = model, own, args.blocks_per_chunk, block_bytes
             servers = [cleanup.enter_context(closing(Server(*settings))) for _ in range(2)]
-            result = measure(servers, workload, users, args.tokens, args.link_mbit)
+            fault = None if args.link_mbit is None else limited_link(args.link_mbit)
+            fault = frozen(data_nodes[:1]) if args.frozen_node else fault
+            result = measure(servers, workload, users, args.tokens, fault)
         times = f"{result.median_wait:11.2f} s{result.longest_wait:12.2f} s{result.longest_step:12.2f} s"
         print(f"{workload:<14}{users:6}  {store:<10}{result.cached:7.3f}{times}", flush=True)
         figures |= {f"serving/{store}/{workload}/{users}/{name}": value for name, value in result._asdict().items()}

@@ -67,6 +67,7 @@ class Server:
             transfer = vllm_ranks_rig.documented_config(store | sizes)
             # A copy waits for the running step, and then takes a small part of one.
             self.engine = vllm_ranks_rig.Ranks(config, layers, transfer, adjust, gpu_bytes, lag=0)
+            self.engine.ranks[0].touch_memory()
         # vLLM does the same after its start.
         gc.freeze()
 
