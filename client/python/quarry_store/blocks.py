@@ -59,6 +59,7 @@ SETTINGS: Mapping[str, type] = {
     "congestion_control": str,
     "host": str,
     "zone": str,
+    "placement": str,
 }
 """The keys and types that `BlockClient.from_config` accepts."""
 

@@ -303,7 +303,8 @@ def _settings(extra_config: Mapping[str, Any]) -> Mapping[str, Any]:
         raise ConfigurationError('the Quarry backend needs "interface_v1": 1 in its extra config')
     settings = extra_config.get("quarry", {})
     # Other backends have a "host" at the top level, which a shared config may keep.
-    if not isinstance(settings, Mapping) or ({*SETTINGS, "training_run"} - {"host", "zone"}) & extra_config.keys():
+    own_keys = {*SETTINGS, "training_run"} - {"host", "zone", "placement"}
+    if not isinstance(settings, Mapping) or own_keys & extra_config.keys():
         raise ConfigurationError('Quarry settings belong in an object under "quarry" in the extra config')
     if settings.get("lock_ttl") is None:
         return {**settings, "lock_ttl": _LOCK_TTL}

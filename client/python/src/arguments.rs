@@ -7,7 +7,8 @@ use pyo3::{
     types::{PyBytes, PyString},
 };
 use quarry_client::{
-    Client, Cluster, CongestionControl, HybridClock, Key, Locality, Options, Version, WriterId, blocks::BlockOptions,
+    Client, Cluster, CongestionControl, HybridClock, Key, Locality, Options, Placement, Version, WriterId,
+    blocks::BlockOptions,
 };
 use quarry_fabric::Provider;
 use std::{net::IpAddr, path::PathBuf, time::Duration};
@@ -74,6 +75,7 @@ pub(crate) struct Settings {
     congestion_control: Option<String>,
     host: Option<String>,
     zone: Option<String>,
+    placement: Option<String>,
 }
 
 /// Checked [`Settings`].
@@ -129,8 +131,9 @@ impl Settings {
         let algorithm = self.congestion_control.as_deref().map(CongestionControl::named).transpose();
         let congestion_control = algorithm.map_err(|error| Exception::new(Kind::Configuration, error))?;
         let locality = Locality::new(&self.host.unwrap_or_default(), &self.zone.unwrap_or_default());
-        let locality =
-            locality.and_then(Locality::or_environment).map_err(|error| Exception::new(Kind::Configuration, error))?;
+        let placement = self.placement.as_deref().map(str::parse::<Placement>).transpose();
+        let locality = locality.and_then(|locality| locality.with_placement(placement?).or_environment());
+        let locality = locality.map_err(|error| Exception::new(Kind::Configuration, error))?;
         Ok(Connector { cluster, options, congestion_control, locality })
     }
 }

@@ -161,6 +161,8 @@ def test_wrong_settings_are_refused_at_the_start(cluster: LocalCluster, namespac
         ({"budgit": 1}, "budgit"),
         ({"namespace": "nope"}, "nope"),
         ({"zone": "z" * 65}, "zone must be a label of at most 64 bytes"),
+        ({"placement": "near"}, "placement must be spread or host"),
+        ({"placement": "host"}, "host must be set"),
         ({"congestion_control": ""}, "use one of: reno"),
     ]:
         with pytest.raises(qs.QuarryError, match=cause):

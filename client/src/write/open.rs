@@ -5,6 +5,7 @@
 //! A request for pages may have to wait in the shard's queue, and is repeated for as long as that advances.
 
 use crate::{
+    config::locality::Placement,
     endpoints::{Direction, Endpoints},
     error::{CallError, PutError},
     session::{Session, request_ids::Duplicate, retry, retry::Fault, view::VerifyError},
@@ -307,6 +308,7 @@ async fn request_grant(
         host: session.locality.host().to_owned(),
         slabs: width,
         turn: sequence,
+        on_host: session.locality.placement() == Placement::Host,
     };
     let Terms { copies, hold_ms, bulk, pages } = pool_key.terms;
     let waited_ms = u32::try_from(millis(waits_since.elapsed())).unwrap_or(u32::MAX);

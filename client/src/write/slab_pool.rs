@@ -9,11 +9,12 @@
 //! share in flight. The *shortfall* is the slabs that must be opened for the pending puts.
 
 use crate::{
+    config::locality::{Distance, Placement},
     endpoints::Endpoints,
     error::PutError,
     session::{Session, calls::Scope},
     write::{
-        deal::{Deal, Dealer, Shortfall, Supply, slots_of_one},
+        deal::{Deal, Dealer, PATHS_MAX, Shortfall, Supply, slots_of_one},
         links::{Links, SHARE_BYTES_MIN},
         open,
         pool_key::SlabPoolKey,
@@ -28,6 +29,7 @@ use futures::{
     future::{Shared, select_ok},
 };
 use parking_lot::Mutex;
+use quarry_wire::grant::Grant;
 use std::{
     collections::{HashMap, VecDeque},
     sync::Arc,
@@ -61,8 +63,23 @@ impl SlabPools {
         Self { session, endpoints, links: Links::default(), slab_pools: Mutex::default() }
     }
 
-    fn dealer(&self, slot_size: u32) -> Dealer {
-        Dealer::new(self.links.paths(), self.links.share_bytes_min(), self.session.options.slab_bytes_max, slot_size)
+    fn dealer(&self, pool: &SlabPool) -> Dealer {
+        let paths = pool.host_paths.lock().unwrap_or_else(|| self.links.paths());
+        Dealer::new(paths, self.links.share_bytes_min(), self.session.options.slab_bytes_max, pool.key.slot_size)
+    }
+
+    fn asks_for_host(&self, key: SlabPoolKey) -> bool {
+        self.session.locality.placement() == Placement::Host && !key.terms.pages
+    }
+
+    /// The paths to the holder of `grant`, if it has only one and that is on the client's host.
+    fn host_paths(&self, grant: &Grant) -> Option<u32> {
+        let [holder] = &grant.holders[..] else { return None };
+        let node = holder.region.node;
+        if self.session.control.view().read().distance(node, &self.session.locality) != Distance::Host {
+            return None;
+        }
+        Some(u32::try_from(self.endpoints.rails.width(node)).unwrap_or(1).min(PATHS_MAX))
     }
 
     /// The pool for `key`, created on first use.
@@ -71,7 +88,7 @@ impl SlabPools {
         if slab_pools.len() >= SLAB_POOLS_MAX {
             slab_pools.retain(|_, pool| Arc::strong_count(pool) > 1 || pool.has_slabs());
         }
-        Arc::clone(slab_pools.entry(key).or_insert_with(|| Arc::new(SlabPool::new(key))))
+        Arc::clone(slab_pools.entry(key).or_insert_with(|| Arc::new(SlabPool::new(key, self.asks_for_host(key)))))
     }
 
     /// Returns unused slabs before their idle timeout, because the cluster is short of memory.
@@ -105,6 +122,9 @@ pub(crate) struct SlabPool {
     state: Mutex<State>,
     pub(crate) throttle: Throttle,
     status: open::Status,
+    /// Replaces the number of links while the shard places all copies on the client's host, as the client asked.
+    /// Further shares would go to the same node there, and only add commits. The latest grant decides.
+    host_paths: Mutex<Option<u32>>,
 }
 
 /// The result of opening a slab, shared by all waiters.
@@ -240,7 +260,7 @@ impl Demand {
         if u64::from(self.slots) * u64::from(slot_size) >= SHARE_BYTES_MIN {
             pools.links.count_paths(&pools.session, &pools.endpoints.rails);
         }
-        self.deal = pools.dealer(slot_size).deal(self.slots);
+        self.deal = pools.dealer(&self.pool).deal(self.slots);
         self.deal.shares
     }
 }
@@ -257,7 +277,7 @@ impl Drop for Demand {
 }
 
 impl SlabPool {
-    fn new(key: SlabPoolKey) -> Self {
+    fn new(key: SlabPoolKey, asks_for_host: bool) -> Self {
         let state = State {
             slabs: VecDeque::new(),
             usage: PoolUsage::default(),
@@ -277,6 +297,7 @@ impl SlabPool {
             state: Mutex::new(state),
             throttle: Throttle::new(key.terms.pages),
             status: open::Status::default(),
+            host_paths: Mutex::new(asks_for_host.then_some(1)),
         }
     }
 
@@ -332,7 +353,7 @@ impl SlabPool {
     pub(crate) fn prepare(self: &Arc<Self>, pools: &Arc<SlabPools>, slots: usize) {
         let mut demand = Demand::new(self, slots);
         demand.deal(pools);
-        let dealer = pools.dealer(self.key.slot_size);
+        let dealer = pools.dealer(self);
         let now = Instant::now();
         let mut state = self.state.lock();
         state.record_use(now, pools.session.options.idle);
@@ -355,7 +376,7 @@ impl SlabPool {
         let mut now = began;
         let mut started_here = false;
         loop {
-            let dealer = pools.dealer(self.key.slot_size);
+            let dealer = pools.dealer(self);
             // A full share briefly waits for a new slab rather than join a busy one, if its deadline allows that.
             let may_wait =
                 demand.slots >= dealer.share_min && now < began + OPENING_WAIT_MAX && now + OPENING_WAIT_MAX < deadline;
@@ -540,6 +561,12 @@ impl SlabPool {
         };
         let opened = open::open(session, endpoints, self.key, request, deadline, &self.status, on_shortage).await;
         links.count_paths(session, &endpoints.rails);
+        if let Ok(slab) = &opened
+            && pools.asks_for_host(self.key)
+        {
+            let paths = pools.host_paths(slab.grant());
+            *self.host_paths.lock() = paths;
+        }
         let mut state = self.state.lock();
         state.openings.retain(|opening| opening.sequence != request.sequence);
         let slab = opened.inspect_err(|error| tracing::debug!(%error, "a slab could not be opened"))?;

@@ -36,8 +36,8 @@ pub(crate) struct Homes {
     shared_rotations: AtomicU64,
 }
 
-/// A home set's seed, and the nodes that a grant avoids.
-type CycleKey = (Option<u64>, BTreeSet<NodeId>);
+/// A home set's seed, the host that should take the first copy, and the nodes that a grant avoids.
+type CycleKey = (Option<u64>, Option<String>, BTreeSet<NodeId>);
 
 /// A pool, with the cycles that grants have drawn from it.
 pub(crate) struct SharedPool {
@@ -46,12 +46,16 @@ pub(crate) struct SharedPool {
 }
 
 impl SharedPool {
-    /// The members of the home set outside `avoid`, in the order that `rotation` gives them.
-    pub(crate) fn order(&self, rotation: Rotation, avoid: &BTreeSet<NodeId>) -> Vec<NodeId> {
+    /// The members of the home set outside `avoid`, in the order that `rotation` gives them. The nodes of `host` come
+    /// first, unless they would evict early.
+    pub(crate) fn order(&self, rotation: Rotation, host: Option<&str>, avoid: &BTreeSet<NodeId>) -> Vec<NodeId> {
         let mut cycles = self.cycles.lock();
         cycles
-            .entry((rotation.home, avoid.clone()))
-            .or_insert_with(|| self.pool.cycle(rotation.home, avoid))
+            .entry((rotation.home, host.map(str::to_owned), avoid.clone()))
+            .or_insert_with(|| match host {
+                Some(host) => self.pool.cycle_on(host, avoid),
+                None => self.pool.cycle(rotation.home, avoid),
+            })
             .order(rotation)
     }
 }

@@ -33,3 +33,32 @@ async fn nodes_on_distinct_addresses_take_turns_for_dealt_writes_and_single_slab
     until("the slabs of a dealt write take turns", async || take_turns(3).await).await;
     until("single slabs take turns", async || take_turns(0).await).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_writer_gets_its_first_holder_on_its_host_if_it_asks_and_can_reach_that_node() {
+    let cluster = Cluster::with(1, steady).await;
+    let mut nodes = Vec::new();
+    for id in 11..14 {
+        nodes.push(DataNode::join(&cluster, id).await);
+    }
+    let writer = Writer::new(&cluster.create_namespace("kv", 2).await);
+    let holders = async |host: &str, avoid: &[u64]| {
+        let mut holders = Vec::new();
+        for _ in 0..4 {
+            let request = writer.grant_request(&cluster, 1).await;
+            let request =
+                v1::GrantRequest { slots: 1, host: host.to_owned(), on_host: true, avoid: avoid.to_vec(), ..request };
+            let grant = writer.granted(&cluster, &request).await.unwrap();
+            holders.extend(grant.holders.iter().map(|holder| holder.region.node.0));
+        }
+        holders
+    };
+    // The leader may not have seen all nodes and their extents yet.
+    until("the host has each first copy, and the others take turns", async || {
+        let holders = holders("host-12", &[]).await;
+        [12, 11, 12, 13, 12, 11, 12, 13, 12, 11].windows(8).any(|turns| *turns == holders[..]).then_some(())
+    })
+    .await;
+    assert!(!holders("host-12", &[12]).await.contains(&12));
+    assert_eq!(holders("a host without a node", &[]).await.len(), 8);
+}

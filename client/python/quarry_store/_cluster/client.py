@@ -210,6 +210,7 @@ def connect(cluster: Location | None = None, **options: Unpack[Options]) -> Clie
         provider, fabric_bind: the libfabric provider and the local IP address; by default both are detected.
         congestion_control: the fabric's TCP algorithm; by default `$QUARRY_CONGESTION_CONTROL`, then the host's.
         host, zone: where this process runs, to read the nearest copy; by default `$QUARRY_HOST` and `$QUARRY_ZONE`.
+        placement: `"host"` puts a value's first copy on `host`; by default `$QUARRY_PLACEMENT`, then `"spread"`.
     """
     settings = resolve(cluster, **options)
     return Client(open_connection(settings).wait(), settings)

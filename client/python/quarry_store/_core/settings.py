@@ -25,6 +25,7 @@ class Options(TypedDict, total=False):
     congestion_control: str | None
     host: str | None
     zone: str | None
+    placement: str | None
 
 
 @dataclass(frozen=True)
@@ -36,9 +37,10 @@ class Settings:
     provider: str | None = None
     fabric_bind: str | None = None
     congestion_control: str | None = None
-    # The connection itself reads `$QUARRY_HOST` and `$QUARRY_ZONE`, because pickled settings travel to other hosts.
+    # The connection itself reads the variables of these three, because pickled settings travel to other hosts.
     host: str | None = None
     zone: str | None = None
+    placement: str | None = None
 
     def __post_init__(self) -> None:
         if isinstance(self.timeout, str | None) or isinstance(self.window_bytes, str | float | None):

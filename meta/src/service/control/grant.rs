@@ -95,7 +95,8 @@ struct Order {
 
 impl Order {
     fn preference(&self, avoid: &BTreeSet<NodeId>) -> Preference {
-        let mut nodes = self.placement.as_ref().map_or_else(Vec::new, |it| it.pool.order(it.rotation, avoid));
+        let order = |it: &Placement| it.pool.order(it.rotation, it.host.as_deref(), avoid);
+        let mut nodes = self.placement.as_ref().map_or_else(Vec::new, order);
         // Only a preference, so that the copies stay in different zones.
         nodes.sort_by_key(|node| self.busy.contains(node));
         Preference { nodes, needed_bytes: self.needed_bytes }
@@ -107,6 +108,8 @@ impl Order {
 struct Placement {
     pool: Arc<SharedPool>,
     rotation: Rotation,
+    /// The writer's host, if a node there should be the first holder.
+    host: Option<String>,
 }
 
 /// Plans, proposes and signs grants.
@@ -254,7 +257,7 @@ impl Allocator {
     }
 
     /// Chooses the writer's home set and its rotation. Returns `None` if free memory alone should choose the holders,
-    /// because all nodes share one network address.
+    /// because all nodes share one network address and the writer prefers none.
     fn placement(
         &self,
         shard: &HostedShard,
@@ -266,13 +269,16 @@ impl Allocator {
         let shared = shard.homes.pool(shard.hosted.log_now()?, || self.members(&shard.hosted));
         // In a full cache, the node that evicts most has the most free bytes, and would take ever more of the writes.
         let uses_home_set = shared.pool.has_several_links() || is_full_cache && shared.pool.nodes.len() > 1;
-        if !uses_home_set {
+        let is_for_pages = matches!(contents, Contents::Pages { .. });
+        let is_on_host = request.on_host && !is_for_pages && shared.pool.has_host(&request.host);
+        if !uses_home_set && !is_on_host {
             return Ok(None);
         }
         let policy = shard.hosted.read(|state| state.namespace(NamespaceId(request.namespace)).map(|it| it.policy));
         let copies = policy.map_or(1, |policy| terms.applied_to(policy).copies);
-        let rotation = shard.homes.rotation(request, copies, matches!(contents, Contents::Pages { .. }));
-        Ok(Some(Placement { pool: shared, rotation }))
+        let rotation = shard.homes.rotation(request, copies, is_for_pages);
+        let host = if is_on_host { Some(request.host.clone()) } else { None };
+        Ok(Some(Placement { pool: shared, rotation, host }))
     }
 
     /// The nodes that can take slabs, with their addresses and the memory that the directory can still lend.

@@ -2,6 +2,8 @@
 //!
 //! The leader derives them when it plans a grant, so they are not replicated. They only rank nodes: the planner
 //! (`plan.rs`) goes on to other nodes when the members lack room or share a failure domain.
+//!
+//! A writer may ask for the first holder on its own host. That host's nodes then precede a home set of the others.
 
 use super::{Shard, memory::index::NodeSpace, plan::score};
 use quarry_wire::ids::NodeId;
@@ -33,6 +35,8 @@ const PREFERRED_MAX: usize = 4 * HOME_NODES;
 pub struct Member {
     /// Its network address without the port. Nodes on one address share a link.
     pub address: String,
+    /// Its host, or empty.
+    pub host: String,
     /// Its zone, or empty.
     pub zone: String,
     /// The bytes of its regions.
@@ -51,6 +55,11 @@ impl Member {
             Some(age) if is_full => age,
             Some(_) | None => Duration::MAX,
         }
+    }
+
+    /// Whether it would evict much earlier than a node with this `retention`.
+    fn is_early(&self, retention: Duration) -> bool {
+        self.retention().checked_mul(AGE_FACTOR).is_some_and(|it| it < retention)
     }
 
     fn weight(&self) -> u64 {
@@ -99,26 +108,69 @@ impl NodePool {
     /// The cycle of the members of `home` outside `avoid`. It ranks all nodes, so the grants of a home set share one.
     #[must_use]
     pub fn cycle(&self, home: Option<u64>, avoid: &BTreeSet<NodeId>) -> Cycle {
-        let usable = self.nodes.iter().filter(|(node, _)| !avoid.contains(node)).map(|(node, it)| (*node, it));
         let members = match home {
-            Some(seed) => home_set(usable.collect(), seed, self.homes),
-            None => usable.collect(),
+            Some(seed) => home_set(self.outside(avoid).collect(), seed, self.homes),
+            None => self.outside(avoid).collect(),
         };
-        Cycle { members: members.len(), sequence: cycle(&interleaved(members)) }
+        Cycle { on_host: Turns::default(), home: Turns::new(members) }
+    }
+
+    /// The cycle of a writer that wants each slab's first holder on `host`. A node there gives way like a member of the
+    /// home set: when its victims are far younger than the set's median.
+    #[must_use]
+    pub fn cycle_on(&self, host: &str, avoid: &BTreeSet<NodeId>) -> Cycle {
+        let (mut on_host, others): (Vec<_>, Vec<_>) = self.outside(avoid).partition(|(_, member)| member.host == host);
+        let members = home_set(others, seed(host.as_bytes()), self.homes);
+        let median = median_retention(&members);
+        on_host.retain(|(_, member)| !member.is_early(median));
+        Cycle { on_host: Turns::new(on_host), home: Turns::new(members) }
+    }
+
+    /// Whether a node has this host label.
+    #[must_use]
+    pub fn has_host(&self, host: &str) -> bool {
+        !host.is_empty() && self.nodes.values().any(|member| member.host == host)
+    }
+
+    fn outside(&self, avoid: &BTreeSet<NodeId>) -> impl Iterator<Item = Entry<'_>> {
+        self.nodes.iter().filter(|(node, _)| !avoid.contains(node)).map(|(node, member)| (*node, member))
     }
 }
 
-/// The repeating order in which the members of one home set get slabs. A member may appear several times.
+/// The repeating order in which one writer's preferred nodes get slabs.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Cycle {
+    /// The nodes that take the first copy. Empty unless the writer asked for its own host.
+    on_host: Turns,
+    home: Turns,
+}
+
+impl Cycle {
+    /// The preferred nodes, beginning with those that should hold the slab at `rotation`.
+    #[must_use]
+    pub fn order(&self, rotation: Rotation) -> Vec<NodeId> {
+        if self.on_host.members == 0 {
+            return self.home.order(rotation);
+        }
+        let mut order = self.on_host.order(Rotation { copies: 1, ..rotation });
+        order.extend(self.home.order(Rotation { copies: rotation.copies.saturating_sub(1).max(1), ..rotation }));
+        order
+    }
+}
+
+/// The turns of a set of nodes. A node may appear several times.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+struct Turns {
     members: usize,
     sequence: Vec<NodeId>,
 }
 
-impl Cycle {
-    /// The members, beginning with those that should hold the slab at `rotation`.
-    #[must_use]
-    pub fn order(&self, rotation: Rotation) -> Vec<NodeId> {
+impl Turns {
+    fn new(members: Vec<Entry<'_>>) -> Self {
+        Self { members: members.len(), sequence: cycle(&interleaved(members)) }
+    }
+
+    fn order(&self, rotation: Rotation) -> Vec<NodeId> {
         // Without the shift, some members might never be the first holder, and failure domains could rule them out.
         let shift = if rotation.copies > 1 { rotation.number / GRANTS_PER_SHIFT } else { 0 };
         let position = rotation.number.wrapping_mul(rotation.copies.into()).wrapping_add(shift);
@@ -147,21 +199,22 @@ fn home_set(mut nodes: Vec<Entry<'_>>, seed: u64, homes: usize) -> Vec<Entry<'_>
     // Each node is a substitute in about eight sets. All nodes are thus in reach, but an empty one gets no stampede.
     nodes.truncate(HOME_NODES + (HOME_NODES * nodes.len()).div_ceil(homes.max(1)));
     let substitutes = nodes.split_off(HOME_NODES.min(nodes.len()));
-    let is_early = |member: &Member, retention: Duration| {
-        member.retention().checked_mul(AGE_FACTOR).is_some_and(|it| it < retention)
-    };
     for substitute in substitutes {
         let youngest = nodes.iter_mut().min_by_key(|(_, member)| member.retention());
-        if let Some(member) = youngest.filter(|(_, member)| is_early(member, substitute.1.retention())) {
+        if let Some(member) = youngest.filter(|(_, member)| member.is_early(substitute.1.retention())) {
             *member = substitute;
         }
     }
-    let mut retentions: Vec<Duration> = nodes.iter().map(|(_, member)| member.retention()).collect();
-    retentions.sort_unstable();
-    if let Some(median) = retentions.get(retentions.len() / 2) {
-        nodes.retain(|(_, member)| !is_early(member, *median));
-    }
+    let median = median_retention(&nodes);
+    nodes.retain(|(_, member)| !member.is_early(median));
     nodes
+}
+
+/// Zero without members, so that no node gives way to them.
+fn median_retention(members: &[Entry<'_>]) -> Duration {
+    let mut retentions: Vec<Duration> = members.iter().map(|(_, member)| member.retention()).collect();
+    retentions.sort_unstable();
+    retentions.get(retentions.len() / 2).copied().unwrap_or_default()
 }
 
 /// Orders the members so that neighbours have different addresses and zones.
@@ -197,10 +250,11 @@ fn cycle(members: &[Entry<'_>]) -> Vec<NodeId> {
 }
 
 impl Shard {
-    /// The nodes that can take slabs, with what the shard knows of them: zone, capacity and its own free bytes.
+    /// The nodes that can take slabs, with what the shard knows of them: labels, capacity and its own free bytes.
     #[must_use]
     pub fn members(&self) -> BTreeMap<NodeId, Member> {
         let member = |node: NodeId, space: &NodeSpace| Member {
+            host: self.memory.labels.get(&node).map(|labels| labels.host.trim().to_owned()).unwrap_or_default(),
             zone: self.memory.labels.get(&node).map(|labels| labels.zone.clone()).unwrap_or_default(),
             capacity: space.capacity,
             free: space.totals.free,
@@ -307,6 +361,39 @@ mod tests {
             assert!(!home(&pool, 1).contains(&node));
             assert_eq!(home(&pool, 1).len(), size);
         }
+    }
+
+    /// The holders of eight consecutive slabs of a writer that asks for the host "own".
+    fn holders_on_host(pool: &NodePool, avoid: &[u64], copies: u8) -> Vec<u64> {
+        let cycle = pool.cycle_on("own", &avoid.iter().copied().map(NodeId).collect());
+        let order = |number| cycle.order(Rotation { home: Some(seed(b"own")), number, copies });
+        (0..8).flat_map(|number| order(number).into_iter().take(copies.into())).map(|node| node.0).collect()
+    }
+
+    #[test]
+    fn the_writers_host_takes_the_first_copy_and_the_home_set_takes_turns_for_the_second() {
+        let mut pool = full(5, 1);
+        member(&mut pool, 2).host = "own".to_owned();
+        assert!(pool.has_host("own") && !pool.has_host("other") && !pool.has_host(""));
+        assert_eq!(holders_on_host(&pool, &[], 1), [2; 8]);
+        assert_eq!(holders_on_host(&pool, &[], 2), [2, 0, 2, 1, 2, 3, 2, 4, 2, 0, 2, 1, 2, 3, 2, 4]);
+        assert_eq!(holders_on_host(&pool, &[2], 1), [0, 1, 3, 4, 0, 1, 3, 4]);
+        member(&mut pool, 4).host = "own".to_owned();
+        assert_eq!(holders_on_host(&pool, &[], 1), [2, 4, 2, 4, 2, 4, 2, 4]);
+    }
+
+    #[test]
+    fn the_writers_host_gives_way_when_it_would_evict_early() {
+        let mut pool = full(3, 1);
+        member(&mut pool, 0).host = "own".to_owned();
+        member(&mut pool, 0).victim_age = Some(Duration::from_secs(50));
+        assert_eq!(holders_on_host(&pool, &[], 1), [0; 8]);
+        member(&mut pool, 0).victim_age = Some(Duration::from_secs(49));
+        assert_eq!(holders_on_host(&pool, &[], 1), [1, 2, 1, 2, 1, 2, 1, 2]);
+        assert_eq!(holders_on_host(&pool, &[1, 2], 1), [0; 8], "no other node is left");
+        member(&mut pool, 0).victim_age = Some(Duration::from_secs(1_000));
+        member(&mut pool, 1).free = GIB;
+        assert!(!holders_on_host(&pool, &[], 1).contains(&0), "another node has room");
     }
 
     #[test]
