@@ -1,10 +1,11 @@
 //! Memory that the network may read and write.
 //!
-//! - `mapping` allocates it, and `copy` moves bytes in and out.
+//! - `mapping` allocates it, and `copy` moves bytes in and out. `file` fills it from a file.
 //! - `registration` makes it accessible to operations, within the limit that `locked` checks.
 //! - `pool` divides it into buffers, and `pieces` lists the buffers of one operation.
 
 pub(crate) mod copy;
+mod file;
 pub(crate) mod locked;
 mod mapping;
 pub(crate) mod pieces;
