@@ -135,6 +135,8 @@ impl Recorded {
         .await;
 
         for (key, object) in expected {
+            let range = objects.open(key).await.unwrap().unwrap().read(3..9).await.unwrap();
+            assert_eq!(range, bytes(object)[3..9], "{key}");
             assert!(objects.get(key).await.unwrap().unwrap() == bytes(object), "{key} has other bytes");
             let state = if object["upload"] == "none" { UploadState::Manual } else { UploadState::Uploaded };
             let stat = objects.stat(key).await.unwrap().unwrap();

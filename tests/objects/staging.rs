@@ -7,10 +7,12 @@ use crate::{
 };
 use futures::future::join_all;
 use quarry_admin::scrape::Scrape;
-use quarry_client::{Client, Clock, ObjectOptions, Objects, Options, SystemClock};
+use quarry_client::{Client, Clock, ObjectOptions, Objects, Options, SystemClock, UploadMode};
 use quarry_proto::v1;
-use quarry_tests::{calls, soon};
+use quarry_tests::{Member, calls, soon};
 use std::{
+    fs,
+    os::unix::fs::FileExt as _,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -86,6 +88,59 @@ async fn eight_readers_share_one_read_of_the_disk_and_get_their_bytes_by_rdma() 
         let is_exact = async || (read_range(&client, &objects, key, bytes).await == 100_000).then_some(());
         soon("only the range moves, by RDMA", is_exact).await;
     }
+}
+
+/// Changes the byte at `offset` of an object's only page in a node's journal. Returns whether the node has the page.
+fn damage(rig: &Rig, node: Member, page: &[u8], offset: usize) -> bool {
+    fs::read_dir(rig.cluster.member_dir(node).join("data/journal")).unwrap().any(|entry| {
+        let path = entry.unwrap().path();
+        let is_segment = path.extension().is_some_and(|it| it == "seg");
+        let bytes = if is_segment { fs::read(&path).unwrap() } else { Vec::new() };
+        let Some(start) = bytes.windows(32).position(|bytes| *bytes == page[..32]) else { return false };
+        let file = fs::File::options().write(true).open(path).unwrap();
+        file.write_all_at(&[!page[offset]], (start + offset) as u64).unwrap();
+        true
+    })
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn readers_find_the_damage_that_a_node_has_not_looked_for() {
+    const BYTES: usize = 200_000;
+    let rig = Setup { config: &[("journal.size", "64MiB"), ("journal.scrub_rate", "0")], ..Setup::default() };
+    let rig = rig.start().await;
+    let site = rig.site_with(Backend::Folder, |spec| spec.copies(2)).await;
+    let (_client, objects) = reader(&rig, &site).await;
+    let objects = objects.with_options(ObjectOptions::new().read_once(true));
+    let damaged = async || {
+        let status =
+            async |node| calls::node_status(&rig.cluster.address(node)).await.unwrap().journal.unwrap().damaged;
+        join_all(rig.cluster.data_nodes().into_iter().map(status)).await.into_iter().sum::<u64>()
+    };
+
+    // A read chooses its holder by the page's version, so it may take a few objects to meet the damaged copy.
+    let mut keys = Vec::new();
+    while damaged().await == 0 {
+        assert!(keys.len() < 40, "no damage is found");
+        let key = format!("whole-{}", keys.len());
+        site.put_manual(&key, BYTES).await;
+        assert!(damage(&rig, FIRST, &content(&key, BYTES), 100_000));
+        assert!(objects.get(&key).await.unwrap().unwrap() == content(&key, BYTES));
+        keys.push(key);
+    }
+    // Repair brings back the page that the node has dropped.
+    rig.wait_for_pages(2 * keys.len() as u64).await;
+
+    let bytes = content("ranges", BYTES);
+    site.put_with("ranges", BYTES, ObjectOptions::new().upload(UploadMode::Manual).copies(1)).await;
+    assert!(rig.cluster.data_nodes().into_iter().any(|node| damage(&rig, node, &bytes, 100_000)));
+    let object = objects.open("ranges").await.unwrap().unwrap();
+    assert_eq!(object.read(5..9).await.unwrap(), bytes[5..9]);
+    assert!(object.read(131_072..BYTES as u64).await.unwrap() == bytes[131_072..]);
+    assert_eq!(damaged().await, 1, "these ranges have read only their own blocks");
+    let hasty = objects.with_options(ObjectOptions::new().timeout(Duration::from_secs(2)));
+    let object = soon("the object opens", async || hasty.open("ranges").await.ok()?).await;
+    assert!(object.read(99_999..100_001).await.is_err());
+    soon("the node finds the damage", async || (damaged().await == 2).then_some(())).await;
 }
 
 /// Advances by 3 s at each reading, so that a ticket lasts for one part of a page.

@@ -1,8 +1,9 @@
 //! Reads pages from the journal for clients, loads, repairs and uploads. A remote caller gets an attestation, and
 //! either a stream of the bytes or a ticket for the staging area.
 //!
-//! A page is read and verified as a whole. Admission control accounts only for the first part of a stream, so this
-//! module charges each page to a budget of its own.
+//! A range needs only its blocks, and a page that the client will verify goes straight into the staging area. Any other
+//! read, and any of those that fails, verifies the whole page. Admission control accounts only for the first part of a
+//! stream, so this module charges the bytes to a budget of its own.
 
 use crate::{
     calls::{deadlines::DEADLINE_MAX, refusals},
@@ -10,7 +11,7 @@ use crate::{
     durable::{budget::ByteBudget, chunks, fetch, queued::QueuedRead, reporter::Reporter},
     journal::Journal,
     memory::store::Store,
-    staging::{PageKey, ReadPlan, Staging},
+    staging::{Delivery, PageKey, ReadPlan, Staging},
 };
 use bytes::Bytes;
 use futures::{
@@ -35,6 +36,9 @@ use tonic::Status;
 const BUDGET_BYTES: u32 = 128 << 20;
 
 pub(crate) type PageStream = BoxStream<'static, Result<v1::PagePart, Status>>;
+
+/// A reply, and its share of a budget if it holds memory.
+type Answer = (Delivery, Option<OwnedSemaphorePermit>);
 
 /// On whose behalf a page is read. Each kind has its own budget of memory.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -108,7 +112,7 @@ impl PageReader {
 
     async fn deliver(
         self: Arc<Self>,
-        Page { name, content }: Page,
+        page: Page,
         incarnation: Incarnation,
         plan: ReadPlan,
         requester: Requester,
@@ -116,17 +120,13 @@ impl PageReader {
     ) -> Result<PageStream, Refusal> {
         // The turn comes first. A read that waits for it holds no memory, so small reads pass it.
         let turn = self.staging.take_turn(&plan, &[&queued.activity]).await;
-        let mut page_lock = self.staging.lock_page(&plan, queued.end).await?;
-        let (mut delivery, permit) = match plan.answer_cached(&mut page_lock).await {
-            Some(delivery) => (delivery, None),
-            None => match self.read(&name, requester, queued.end).await?.filter(|it| it.content == content) {
-                Some(payload) => (plan.answer(payload.bytes, content.payload_crc).await, Some(payload.permit)),
-                None => return Ok(missing()),
-            },
+        let answer = match self.answer_from_blocks(&page, &plan, queued.end).await? {
+            Some(answer) => Some(answer),
+            None => self.answer_from_page(&page, &plan, requester, queued.end).await?,
         };
-        drop(page_lock);
+        let Some((mut delivery, permit)) = answer else { return Ok(missing()) };
 
-        let attestation = Attestation::of_page(&Page { name, content }, self.attestor.node(), incarnation);
+        let attestation = Attestation::of_page(&page, self.attestor.node(), incarnation);
         let stall_max = if requester == Requester::Client { chunks::STALL_MAX } else { fetch::STALL_MAX };
         let turn = delivery.send_in(turn);
         let (chunk, rest) = chunks::split(delivery.bytes, (permit, turn), queued, stall_max);
@@ -144,6 +144,43 @@ impl PageReader {
         Ok(stream::iter([Ok(first)]).chain(rest).boxed())
     }
 
+    /// Answers a client's request for a range. Returns `None` if that needs the whole page, or if the area has it.
+    async fn answer_from_blocks(&self, page: &Page, plan: &ReadPlan, end: Instant) -> Result<Option<Answer>, Refusal> {
+        let Some((blocks, of_blocks)) = plan.of_blocks() else { return Ok(None) };
+        if plan.is_cached() {
+            return Ok(None);
+        }
+        let mut page_lock = self.staging.lock_page(&of_blocks, end).await?;
+        if let Some(delivery) = of_blocks.answer_cached(&mut page_lock).await {
+            return Ok(Some((delivery, None)));
+        }
+        let bytes = blocks.len() as u64;
+        let permit = self.client_budget.take(bytes, end).await?;
+        let read = self.journal.read_plain(page, bytes, move |page| page.read_blocks(blocks));
+        let Some((bytes, crc)) = in_time(end, read).await? else { return Ok(None) };
+        Ok(Some((of_blocks.answer(bytes, crc).await, Some(permit))))
+    }
+
+    /// Returns `None` if the journal does not have the page intact.
+    async fn answer_from_page(
+        &self,
+        page: &Page,
+        plan: &ReadPlan,
+        requester: Requester,
+        end: Instant,
+    ) -> Result<Option<Answer>, Refusal> {
+        let mut page_lock = self.staging.lock_page(plan, end).await?;
+        if let Some(delivery) = plan.answer_cached(&mut page_lock).await {
+            return Ok(Some((delivery, None)));
+        }
+        if let Some(delivery) = in_time(end, plan.answer_unverified(&self.journal, page)).await? {
+            return Ok(Some((delivery, None)));
+        }
+        let payload = self.read(&page.name, requester, end).await?.filter(|it| it.content == page.content);
+        let Some(Payload { bytes, permit, .. }) = payload else { return Ok(None) };
+        Ok(Some((plan.answer(bytes, page.content.payload_crc).await, Some(permit))))
+    }
+
     /// Reads a page. Returns `None` if the journal has no intact page of this name.
     pub(crate) async fn read(
         &self,
@@ -157,8 +194,7 @@ impl PageReader {
         };
         if let Some(content) = self.journal.content(name) {
             let permit = budget.take(content.payload_bytes, deadline).await?;
-            let read = timeout_at(deadline.min(Instant::now() + DEADLINE_MAX), self.journal.read(name)).await;
-            let read = read.map_err(|_| timed_out())?;
+            let read = in_time(deadline, self.journal.read(name)).await?;
             match read.map_err(|error| refusals::not_ready(&error.to_string(), 1_000))? {
                 Some((content, bytes)) => return Ok(Some(Payload { content, bytes, permit })),
                 None => self.reporter.check_damage(),
@@ -174,6 +210,10 @@ impl PageReader {
             self.reporter.missing(name.clone());
         }
     }
+}
+
+async fn in_time<T>(deadline: Instant, read: impl Future<Output = T>) -> Result<T, Refusal> {
+    timeout_at(deadline.min(Instant::now() + DEADLINE_MAX), read).await.map_err(|_| timed_out())
 }
 
 fn missing() -> PageStream {

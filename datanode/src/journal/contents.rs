@@ -7,6 +7,7 @@ use super::{
     disk::{Disk, RangeBuffer, buffer::Pool, is_data_loss, latency::Latency, read_range_mut},
     error::{JournalError, Result},
     format::{
+        batch::Batch,
         encrypted::Access,
         record::{Layout, Salt, Stored},
     },
@@ -88,6 +89,8 @@ pub struct Contents {
 pub(crate) struct State {
     pub(crate) index: Index,
     pub(crate) is_blank: bool,
+    /// Whether new records get block sums.
+    pub(crate) has_block_sums: bool,
     /// Pages whose damage is not on disk yet.
     pub(crate) unrecorded: BTreeSet<PageName>,
     pub(crate) failure: Option<String>,
@@ -193,6 +196,21 @@ impl Contents {
         let mut usage = state.usage.clone();
         usage.stalled = state.check_writable().err().map(|error| error.to_string()).or(usage.stalled);
         usage
+    }
+
+    /// Chooses whether new records get block sums. At first they do not.
+    pub(crate) fn set_block_sums(&self, has_block_sums: bool) {
+        self.state.lock().has_block_sums = has_block_sums;
+    }
+
+    pub(crate) fn has_block_sums(&self) -> bool {
+        self.state.lock().has_block_sums
+    }
+
+    /// An empty batch in the format of new records, with room for `bytes` of them.
+    pub(crate) fn batch(&self, bytes: u64) -> Batch {
+        let key = self.keys.as_ref().map(|keys| keys.current());
+        Batch::new(&self.pool, bytes, key).with_block_sums(self.has_block_sums())
     }
 
     /// The format of new records.

@@ -11,7 +11,9 @@ use super::{
         Log,
         writer::{self, Operation, Request},
     },
+    read_queue::ReadQueue,
     reservation::Reservation,
+    shortcuts::PlainPage,
 };
 use crate::entropy;
 use bytes::Bytes;
@@ -43,6 +45,7 @@ pub struct Journal {
     contents: Arc<Contents>,
     in_flight: Arc<Semaphore>,
     reads: Arc<Semaphore>,
+    read_queue: Arc<ReadQueue>,
     /// See [`JournalConfig::is_volatile`].
     pub(crate) is_volatile: bool,
     /// Records each page that is read, even if its caller has gone.
@@ -82,6 +85,7 @@ impl Journal {
             contents,
             in_flight: Arc::new(Semaphore::new(IN_FLIGHT_BYTES_MAX as usize)),
             reads: Arc::new(Semaphore::new(READS_MAX)),
+            read_queue: Arc::default(),
             is_volatile: config.is_volatile,
             read_activity: Arc::default(),
             requests,
@@ -106,8 +110,7 @@ impl Journal {
         let bytes = u32::try_from(self.contents.layout().records_bytes_max(payload_bytes, pages)).unwrap_or(u32::MAX);
         let bytes = bytes.clamp(BATCH_BYTES_MIN, IN_FLIGHT_BYTES_MAX);
         let permit = Arc::clone(&self.in_flight).acquire_many_owned(bytes).await.ok();
-        let key = self.contents.keys.as_ref().map(|keys| keys.current());
-        let mut batch = Batch::new(&self.contents.pool, bytes.into(), key);
+        let mut batch = self.contents.batch(bytes.into());
         batch.permit = permit;
         batch
     }
@@ -133,9 +136,12 @@ impl Journal {
     /// # Errors
     /// As [`Contents::read`].
     pub async fn read(&self, name: &PageName) -> Result<Option<(Content, Bytes)>> {
+        let bytes = self.content(name).map_or(0, |content| content.payload_bytes);
+        let admitted = self.read_queue.admit(name.namespace, bytes).await;
         let name = name.clone();
         let activity = Arc::clone(&self.read_activity);
         let read = move |contents: &Contents| {
+            let _admitted = admitted;
             let page = contents.read(&name)?;
             activity.record();
             Ok(page)
@@ -145,6 +151,35 @@ impl Journal {
             self.record_damage().await;
         }
         Ok(page)
+    }
+
+    /// Runs `read`, which takes `bytes` of `page` from the disk, on a blocking thread. Returns `None` if it fails, or if
+    /// the page is encrypted. Only [`Self::read`] then tells whether the page is intact.
+    pub(crate) async fn read_plain<T: Send + 'static>(
+        &self,
+        page: &Page,
+        bytes: u64,
+        read: impl FnOnce(&PlainPage<'_>) -> Option<T> + Send + 'static,
+    ) -> Option<T> {
+        self.contents.plain(page)?;
+        let admitted = self.read_queue.admit(page.name.namespace, bytes).await;
+        let page = page.clone();
+        let activity = Arc::clone(&self.read_activity);
+        let read = move |contents: &Contents| {
+            let found = contents.plain(&page).and_then(|page| read(&page));
+            match (&found, admitted) {
+                (Some(_), _) => activity.record(),
+                (None, Some(admitted)) => admitted.cancel(),
+                (None, None) => {}
+            }
+            Ok(found)
+        };
+        self.read_with(read).await.ok()?
+    }
+
+    /// See [`Contents::set_block_sums`].
+    pub(crate) fn set_block_sums(&self, has_block_sums: bool) {
+        self.contents.set_block_sums(has_block_sums);
     }
 
     /// Looks up the position of `page`, if the journal has it intact.

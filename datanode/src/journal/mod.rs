@@ -13,11 +13,12 @@
 //!
 //! The modules form layers:
 //!
-//! 1. Bytes: `record`, `encrypted`, `checkpoint`, `buffer` and `batch`.
+//! 1. Bytes: `record`, `blocks`, `encrypted`, `checkpoint`, `buffer` and `batch`.
 //! 2. Decisions without I/O: `index`, `scan`, `space` and `latency`.
-//! 3. The synchronous, deterministic core over a [`Disk`]: `files`, `recover`, `inspect`, `contents`, `head` and `log`.
+//! 3. The synchronous, deterministic core over a [`Disk`]: `files`, `recover`, `inspect`, `contents`,
+//!    `shortcuts`, `head` and `log`.
 //! 4. The asynchronous driver: `writer` is the thread that owns the [`Log`], and `handle` sends it requests.
-//!    `located` reads a page without taking a lock.
+//!    `read_queue` admits its large reads. `located` reads a page without taking a lock.
 
 mod config;
 mod contents;
@@ -31,9 +32,11 @@ mod located;
 mod log;
 #[cfg(any(test, feature = "sim"))]
 mod mutant;
+mod read_queue;
 mod recover;
 mod reservation;
 mod room;
+mod shortcuts;
 #[cfg(test)]
 mod tests;
 
@@ -48,6 +51,7 @@ pub(crate) use disk::{
 };
 pub use error::JournalError;
 pub use format::batch::Batch;
+pub(crate) use format::blocks::{BLOCK_BYTES, BlockSums, blocks_around};
 pub(crate) use format::record::checksum;
 pub use format::record::{RECORD_OVERHEAD_BYTES, record_bytes};
 pub use handle::Journal;
@@ -64,6 +68,7 @@ pub use recover::Finding;
 pub(crate) use reservation::Ledger;
 pub use reservation::Reservation;
 pub use room::check_room_for_encryption;
+pub(crate) use shortcuts::PlainPage;
 
 /// The name of the journal's folder inside a data node's folder.
 pub const FOLDER: &str = "journal";

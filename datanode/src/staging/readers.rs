@@ -156,6 +156,11 @@ impl<W> Readers<W> {
         self.headroom.readers_max(now) < READERS_MIN
     }
 
+    /// Whether a further connection would take bandwidth from another client.
+    pub(super) fn is_contended(&self, now: Instant) -> bool {
+        self.readers() > 1 || self.has_waiting() || self.is_yielding(now)
+    }
+
     pub(super) fn slow_hosts(&self, now: Instant) -> impl Iterator<Item = IpAddr> {
         self.slow_hosts.list(now.into())
     }

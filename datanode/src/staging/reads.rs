@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     calls::refusals,
-    journal,
+    journal::{self, Journal, blocks_around},
     memory::{claims::RailId, readers::StagingAccess, store::Store},
 };
 use bytes::Bytes;
@@ -22,6 +22,7 @@ use quarry_proto::{refusal::Refusal, v1};
 use quarry_wire::{
     ids::NamespaceId,
     limits::{SLOW_HOSTS_MAX, STREAMED_BYTES_MAX},
+    page::Page,
     sharing::Host,
 };
 use std::{
@@ -39,6 +40,8 @@ use tokio::{
 
 /// How long pages are streamed after the area could not be registered.
 const REGISTER_PAUSE: Duration = Duration::from_secs(10);
+/// Copying or verifying this much takes less time than the switch to a blocking thread and back.
+const INLINE_BYTES_MAX: usize = 512 << 10;
 
 /// Answers reads of pages, from the area where it can.
 pub(crate) struct Staging {
@@ -55,6 +58,7 @@ pub(crate) struct Staging {
 }
 
 /// How one request is answered.
+#[derive(Clone)]
 pub(crate) struct ReadPlan {
     key: PageKey,
     page_bytes: usize,
@@ -137,6 +141,10 @@ impl Staging {
         self.journal_turns.readers.lock().is_yielding(Instant::now())
     }
 
+    fn is_contended(&self) -> bool {
+        [&self.journal_turns, &self.origin_turns].iter().any(|turns| turns.readers.lock().is_contended(Instant::now()))
+    }
+
     /// The addresses of clients that read far more slowly than others.
     pub(crate) fn slow_hosts(&self) -> Vec<String> {
         let mut hosts = BTreeSet::new();
@@ -155,7 +163,9 @@ impl Staging {
         deadline: Instant,
     ) -> Result<ReadPlan, Refusal> {
         let received = Instant::now();
-        let (PageKey::Journal { bytes: page_bytes, .. } | PageKey::Origin { bytes: page_bytes, .. }) = key;
+        let (PageKey::Journal { bytes: page_bytes, .. }
+        | PageKey::Blocks { bytes: page_bytes, .. }
+        | PageKey::Origin { bytes: page_bytes, .. }) = key;
         let range = requested_range(options, page_bytes)?;
         let wanted_bytes = range.as_ref().map_or(page_bytes, |range| range.len() as u64);
         if options.received > wanted_bytes {
@@ -167,14 +177,22 @@ impl Staging {
             // A card may take long to register, and the stream needs time too.
             Some(area) if options.by_rdma && !is_small => {
                 let until = received + deadline.saturating_duration_since(received) / 2;
-                timeout_at(until, self.access(&area.memory, self.store.rails().choose(&[options.rail])))
-                    .await
-                    .ok()
-                    .flatten()
+                // A link is divided among connections, so a client gets further ones only while no other read needs it.
+                let stripe = if self.is_contended() { 0 } else { options.stripe as usize };
+                let rail = self.store.rails().choose(&[options.rail]);
+                timeout_at(until, self.access(&area.memory, rail, stripe)).await.ok().flatten()
             }
             _ => None,
         };
-        // A small range is streamed, but its page is cached for the next range.
+        if let Some(area) = &self.area
+            && matches!(key, PageKey::Journal { .. })
+            && !options.by_rdma
+            && range.is_none()
+        {
+            // A client asks for a stream if the staged page has failed its check. The stream verifies the disk's copy.
+            area.table.lock().discard(&key);
+        }
+        // A small range is streamed, but its blocks are cached for the next range.
         let uses_area = access.is_some() || (is_small && range.is_some());
         let area = if uses_area { self.area.clone() } else { None };
         let reader = if is_small { None } else { NonZeroU64::new(options.reader) };
@@ -193,7 +211,7 @@ impl Staging {
     /// Waits for the read's turn, if it needs one. The queue records its progress in `activities`.
     pub(crate) async fn take_turn(&self, plan: &ReadPlan, activities: &[&Activity]) -> Option<Turn> {
         let turns = match plan.key {
-            PageKey::Journal { .. } => &self.journal_turns,
+            PageKey::Journal { .. } | PageKey::Blocks { .. } => &self.journal_turns,
             PageKey::Origin { .. } => &self.origin_turns,
         };
         Some(turns.take(plan.claim?, activities).await)
@@ -222,23 +240,23 @@ impl Staging {
     }
 
     /// How peers read the area in this epoch. The first read of an epoch registers it, so an unused area pins nothing.
-    async fn access(&self, memory: &Arc<Memory>, rail: RailId) -> Option<StagingAccess> {
-        if let Some(access) = self.store.staging_access(rail) {
+    async fn access(&self, memory: &Arc<Memory>, rail: RailId, stripe: usize) -> Option<StagingAccess> {
+        if let Some(access) = self.store.staging_access(rail, stripe) {
             return Some(access);
         }
         let mut failed = Arc::clone(&self.registration).lock_owned().await;
-        let access = self.store.staging_access(rail);
+        let access = self.store.staging_access(rail, stripe);
         if access.is_some() || failed.is_some_and(|at| at.elapsed() < REGISTER_PAUSE) {
             return access;
         }
         let store = Arc::clone(&self.store);
         let memory = Arc::clone(memory);
         let register = move || {
-            if let Err(error) = store.register_staging(&memory, rail) {
+            if let Err(error) = store.register_staging(&memory, rail, stripe) {
                 tracing::warn!(%error, "the staging area cannot be registered, so pages are streamed");
                 *failed = Some(Instant::now());
             }
-            store.staging_access(rail)
+            store.staging_access(rail, stripe).or_else(|| store.staging_access(rail, 0))
         };
         spawn_blocking(register).await.ok()?
     }
@@ -266,6 +284,32 @@ impl ReadPlan {
         self.range.as_ref().map(|range| range.start as u64..range.end as u64)
     }
 
+    /// The blocks that cover the requested range of a journal's page, and the plan that takes them for the page. `None`
+    /// if the request needs all blocks.
+    pub(crate) fn of_blocks(&self) -> Option<(Range<usize>, Self)> {
+        let (PageKey::Journal { name, crc, .. }, Some(range)) = (&self.key, &self.range) else { return None };
+        let blocks = blocks_around(range, self.page_bytes);
+        if blocks.len() == self.page_bytes {
+            return None;
+        }
+        let (offset, bytes) = (blocks.start as u64, blocks.len() as u64);
+        let key = PageKey::Blocks { name: name.clone(), page_crc: *crc, offset, bytes };
+        let range = Some(range.start - blocks.start..range.end - blocks.start);
+        Some((blocks.clone(), Self { key, page_bytes: blocks.len(), range, ..self.clone() }))
+    }
+
+    /// Answers with a ticket for all of `page`, which goes from the disk straight into the area. The node does not verify
+    /// it, because the client does. `None` if the request or the page needs another way.
+    pub(crate) async fn answer_unverified(&self, journal: &Journal, page: &Page) -> Option<Delivery> {
+        let (Some(area), Some(_), None) = (&self.area, &self.access, &self.range) else { return None };
+        let (shared, key, bytes, page_crc) =
+            (Arc::clone(area), self.key.clone(), self.page_bytes, page.content.payload_crc);
+        journal.read_plain(page, bytes as u64, move |page| shared.load(&key, page, bytes, page_crc)).await?;
+        let staged = self.hand_over(area, &area.hold(&self.key)?);
+        metrics::looked_up(Lookup::Miss);
+        Some(Delivery { page_crc, range_crc: None, bytes: Bytes::new(), skipped: 0, staged })
+    }
+
     /// Answers from the area, if it has the page. In that case it releases `page_lock` before it copies.
     pub(crate) async fn answer_cached(&self, page_lock: &mut Option<OwnedMutexGuard<()>>) -> Option<Delivery> {
         let area = self.area.as_ref()?;
@@ -277,8 +321,10 @@ impl ReadPlan {
                 let shared = Arc::clone(area);
                 let page_bytes = self.page_bytes;
                 let is_copied = self.access.is_none();
-                let verify = move || shared.verify_range(held.placed, page_bytes, &range, is_copied);
-                let Some((crc, bytes)) = spawn_blocking(verify).await.ok().flatten() else {
+                let placed = held.placed.clone();
+                let work_bytes = if placed.sums.get().is_some() { range.len() } else { page_bytes };
+                let verify = move || shared.verify_range(&placed, page_bytes, &range, is_copied);
+                let Some((crc, bytes)) = run(work_bytes, verify).await else {
                     let mut table = area.table.lock();
                     table.discard(&self.key);
                     table.release(held.ticket);
@@ -288,7 +334,7 @@ impl ReadPlan {
             }
         };
         metrics::looked_up(Lookup::Hit);
-        Some(Delivery { page_crc: held.placed.crc, range_crc, bytes, skipped: 0, staged: self.hand_over(area, held) })
+        Some(Delivery { page_crc: held.placed.crc, range_crc, bytes, skipped: 0, staged: self.hand_over(area, &held) })
     }
 
     /// Answers with a `page` that was just read and verified, and keeps it in the area if there is room.
@@ -298,9 +344,9 @@ impl ReadPlan {
             let shared = Arc::clone(area);
             let key = self.key.clone();
             let page = page.clone();
-            let held = spawn_blocking(move || shared.insert(&key, &page, page_crc)).await.ok().flatten();
+            let held = run(page.len(), move || shared.insert(&key, &page, page_crc)).await;
             metrics::looked_up(if held.is_some() { Lookup::Miss } else { Lookup::Full });
-            staged = held.and_then(|held| self.hand_over(area, held));
+            staged = held.and_then(|held| self.hand_over(area, &held));
         }
         let wanted = page.slice(self.wanted());
         let range_crc = if self.range.is_some() { Some(journal::checksum(&wanted)) } else { None };
@@ -317,7 +363,7 @@ impl ReadPlan {
     }
 
     /// Gives the ticket to the reader, or releases it if the bytes are streamed.
-    fn hand_over(&self, area: &Area, held: Held) -> Option<v1::StagedPage> {
+    fn hand_over(&self, area: &Area, held: &Held) -> Option<v1::StagedPage> {
         let Some(access) = &self.access else {
             area.table.lock().release(held.ticket);
             return None;
@@ -331,16 +377,22 @@ impl ReadPlan {
             duration_ms: u64::try_from(duration.as_millis()).expect("a call lasts at most an hour"),
             provider: access.provider.clone(),
             address: access.address.as_bytes().to_vec().into(),
-            start: access.base + (held.placed.offset + self.wanted().start) as u64,
+            start: access.base + (held.placed.start + self.wanted().start) as u64,
             read_key: access.key,
             rail: access.rail.0,
             is_awaited: false,
+            stripe: access.stripe,
         })
     }
 
     fn wanted(&self) -> Range<usize> {
         self.range.clone().unwrap_or(0..self.page_bytes)
     }
+}
+
+/// Runs `work` on `bytes` of memory, on a blocking thread if they are many.
+async fn run<T: Send + 'static>(bytes: usize, work: impl FnOnce() -> Option<T> + Send + 'static) -> Option<T> {
+    if bytes <= INLINE_BYTES_MAX { work() } else { spawn_blocking(work).await.ok()? }
 }
 
 fn requested_range(options: &v1::ReadOptions, page_bytes: u64) -> Result<Option<Range<usize>>, Refusal> {

@@ -3,9 +3,11 @@
 //! A buffer is *held* while it is being filled or has a ticket. Other buffers are a cache: allocation moves through the
 //! area as through a ring, and replaces them in the order of their age. Keeps *Leases hold*.
 
+use crate::journal::BlockSums;
 use quarry_wire::limits::QUARANTINE;
 use std::{
     collections::{BTreeMap, BTreeSet},
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 use tokio::time::Instant;
@@ -21,10 +23,23 @@ const ALIGN_BYTES: usize = 4096;
 pub(crate) struct Ticket(pub(crate) u64);
 
 /// A page in the area.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Placed {
-    pub(crate) offset: usize,
+    /// The offset of its first byte, which is less than [`ALIGN_BYTES`] behind that of its buffer.
+    pub(crate) start: usize,
     pub(crate) crc: u32,
+    /// Set once the page was verified in the area.
+    pub(crate) sums: Arc<OnceLock<BlockSums>>,
+}
+
+impl Placed {
+    pub(crate) fn new(start: usize, crc: u32) -> Self {
+        Self { start, crc, sums: Arc::default() }
+    }
+
+    const fn offset(&self) -> usize {
+        self.start - self.start % ALIGN_BYTES
+    }
 }
 
 /// The buffers of the area, for pages that are named by `K`.
@@ -32,6 +47,8 @@ pub(crate) struct BufferTable<K> {
     capacity: usize,
     /// Where the next allocation begins to search.
     hand: usize,
+    /// The size of the buffers that are reserved and not yet published.
+    filling_bytes: usize,
     /// By offset. They do not overlap.
     buffers: BTreeMap<usize, Buffer<K>>,
     pages: BTreeMap<K, Placed>,
@@ -54,6 +71,7 @@ impl<K: Ord + Clone> BufferTable<K> {
         Self {
             capacity,
             hand: 0,
+            filling_bytes: 0,
             buffers: BTreeMap::new(),
             pages: BTreeMap::new(),
             tickets: BTreeMap::new(),
@@ -61,8 +79,8 @@ impl<K: Ord + Clone> BufferTable<K> {
         }
     }
 
-    /// Allocates a buffer, which the caller must fill and [publish](Self::publish). `None` if held buffers leave no
-    /// room.
+    /// Allocates a buffer, which the caller must fill and [publish](Self::publish), or [abandon](Self::abandon). `None`
+    /// if held buffers leave no room.
     pub(crate) fn reserve(&mut self, now: Instant, bytes: usize) -> Option<usize> {
         self.expire(now);
         let bytes = bytes.max(1).next_multiple_of(ALIGN_BYTES);
@@ -76,16 +94,27 @@ impl<K: Ord + Clone> BufferTable<K> {
         }
         self.buffers.insert(start, Buffer { end, page: None, holds: 1 });
         self.hand = end;
+        self.filling_bytes += bytes;
         Some(start)
     }
 
     /// Offers a reserved buffer, which now contains `page`, to readers.
     pub(crate) fn publish(&mut self, page: K, placed: Placed) {
         self.discard(&page);
-        let buffer = self.buffer(placed.offset);
-        buffer.page = Some(page.clone());
-        buffer.holds -= 1;
+        self.abandon(placed.offset());
+        self.buffer(placed.offset()).page = Some(page.clone());
         self.pages.insert(page, placed);
+    }
+
+    /// Ends the reservation of the buffer at `offset`.
+    pub(crate) fn abandon(&mut self, offset: usize) {
+        let buffer = self.buffer(offset);
+        buffer.holds -= 1;
+        self.filling_bytes -= buffer.end - offset;
+    }
+
+    pub(crate) const fn filling_bytes(&self) -> usize {
+        self.filling_bytes
     }
 
     pub(crate) fn contains(&self, page: &K) -> bool {
@@ -95,13 +124,13 @@ impl<K: Ord + Clone> BufferTable<K> {
     /// Holds the buffer of `page` until `ticket` is released, or else for its duration and a quarantine.
     pub(crate) fn issue(&mut self, now: Instant, page: &K, ticket: Ticket) -> Option<Placed> {
         self.expire(now);
-        let placed = *self.pages.get(page)?;
+        let placed = self.pages.get(page)?.clone();
         if self.tickets.len() >= TICKETS_MAX || self.tickets.contains_key(&ticket) {
             return None;
         }
         let end = now + TICKET_DURATION + QUARANTINE;
-        self.buffer(placed.offset).holds += 1;
-        self.tickets.insert(ticket, (placed.offset, end));
+        self.buffer(placed.offset()).holds += 1;
+        self.tickets.insert(ticket, (placed.offset(), end));
         self.tickets_by_end.insert((end, ticket));
         Some(placed)
     }
@@ -117,7 +146,7 @@ impl<K: Ord + Clone> BufferTable<K> {
     /// Issues no more tickets for the buffer of `page`. Earlier ones still hold it.
     pub(crate) fn discard(&mut self, page: &K) {
         if let Some(placed) = self.pages.remove(page) {
-            self.buffer(placed.offset).page = None;
+            self.buffer(placed.offset()).page = None;
         }
     }
 
@@ -157,7 +186,7 @@ mod tests {
 
     fn put(table: &mut BufferTable<u8>, now: Instant, page: u8, units: usize) -> Option<usize> {
         let offset = table.reserve(now, units * UNIT)?;
-        table.publish(page, Placed { offset, crc: 0 });
+        table.publish(page, Placed::new(offset + 9, 0));
         Some(offset / UNIT)
     }
 
@@ -201,6 +230,9 @@ mod tests {
         let (mut table, now) = (BufferTable::<u8>::new(UNIT), Instant::now());
         assert_eq!(table.reserve(now, 1), Some(0));
         assert_eq!(table.reserve(now + 100 * TICKET_DURATION, 1), None);
+        assert_eq!(table.filling_bytes(), UNIT);
+        table.abandon(0);
+        assert_eq!((table.filling_bytes(), table.reserve(now, 1)), (0, Some(0)));
     }
 
     proptest! {
@@ -219,7 +251,7 @@ mod tests {
                     }
                     1 => {
                         let placed = table.issue(now, &page, Ticket(number));
-                        live.extend(placed.map(|it| (Ticket(number), page, it.offset / UNIT, now)));
+                        live.extend(placed.map(|it| (Ticket(number), page, it.start / UNIT, now)));
                     }
                     2 if !live.is_empty() => table.release(live.remove(usize::from(page) % live.len()).0),
                     3 => table.discard(&page),

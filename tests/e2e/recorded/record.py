@@ -178,6 +178,8 @@ def record(cluster: Cluster) -> dict[str, Any]:
         if not cluster.has("up", "--encrypt"):
             # Several pages. Encrypted ones would not compress.
             writer.put("saved", "late/large", 200_000, upload="none")
+        # A page with block sums.
+        writer.put("saved", "late/blocks", 3_000, upload="none")
         wait_until("the origin has the deletes", lambda: not any(origin.glob("saved/*/deleted")))
         # Uploads stay due while the origin is out of reach.
         origin.rename(hidden)

@@ -9,7 +9,7 @@ Bounds: TypeAlias = tuple[int | None, int | None]
 """The start and the end of a range, as in a slice."""
 
 GAP_BYTES_MAX = 256 << 10
-"""Reading this much in vain is cheaper than another request, for which a data node verifies a whole page."""
+"""Reading this much in vain is cheaper than another request."""
 MERGED_BYTES_MAX = 4 * PAGE_BYTES
 
 

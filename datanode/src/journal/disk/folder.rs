@@ -3,6 +3,7 @@
 
 use super::{Disk, DiskSpace, buffer::ALIGN_BYTES};
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
+use quarry_fabric::Memory;
 use rustix::{
     fs::{FallocateFlags, Mode, OFlags},
     io::{Errno, retry_on_intr},
@@ -11,6 +12,7 @@ use std::{
     collections::BTreeMap,
     fs::{self, File},
     io::{self, IoSlice},
+    ops::Range,
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
     time::{Duration, Instant},
@@ -97,6 +99,16 @@ impl Disk for Folder {
             }
         }
         Ok(filled)
+    }
+
+    fn read_into(
+        &self,
+        file: &str,
+        offset: u64,
+        memory: &Memory,
+        parts: (&mut [u8], Range<usize>, &mut [u8]),
+    ) -> io::Result<usize> {
+        memory.read_file(self.open_direct(file, OFlags::RDONLY)?, offset, parts)
     }
 
     fn write(&self, file: &str, mut offset: u64, parts: &[&[u8]]) -> io::Result<()> {

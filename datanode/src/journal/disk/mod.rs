@@ -8,6 +8,7 @@ pub(crate) mod sim;
 
 use buffer::{Buffer, Pool, size};
 use bytes::Bytes;
+use quarry_fabric::Memory;
 use rustix::io::Errno;
 use std::{collections::BTreeMap, fmt, io, ops::Range, time::Duration};
 
@@ -36,6 +37,14 @@ pub trait Disk: fmt::Debug + Send + Sync {
     fn list(&self) -> io::Result<BTreeMap<String, u64>>;
     /// Returns the count of bytes read, which is short only at the end of the file.
     fn read(&self, file: &str, offset: u64, into: &mut [u8]) -> io::Result<usize>;
+    /// Like `read`, into three consecutive parts, of which the second lies in `memory`. The count may be short anywhere.
+    fn read_into(
+        &self,
+        file: &str,
+        offset: u64,
+        memory: &Memory,
+        parts: (&mut [u8], Range<usize>, &mut [u8]),
+    ) -> io::Result<usize>;
     /// Writes consecutive parts. Until `sync` returns, a power cut keeps any subset of their sectors.
     fn write(&self, file: &str, offset: u64, parts: &[&[u8]]) -> io::Result<()>;
     /// Makes a file's contents and length durable. Fails if the file has lost its name since the write.

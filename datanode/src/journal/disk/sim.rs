@@ -3,7 +3,8 @@
 use super::{Disk, DiskSpace, buffer::size};
 use parking_lot::{Mutex, MutexGuard};
 use quarry_encryption::KeyStorage;
-use std::{collections::BTreeMap, fmt, io, sync::Arc, time::Duration};
+use quarry_fabric::Memory;
+use std::{collections::BTreeMap, fmt, io, ops::Range, sync::Arc, time::Duration};
 
 /// Blocks and sectors are small, so that a journal of a few KiB has many of them.
 const BLOCK_BYTES: u64 = 128;
@@ -144,6 +145,26 @@ impl Disk for SimDisk {
     fn read(&self, file: &str, offset: u64, into: &mut [u8]) -> io::Result<usize> {
         assert_aligned(offset, into);
         io::Read::read(&mut self.0.lock().file(file)?.bytes.get(size(offset)..).unwrap_or_default(), into)
+    }
+
+    fn read_into(
+        &self,
+        file: &str,
+        offset: u64,
+        memory: &Memory,
+        (before, range, after): (&mut [u8], Range<usize>, &mut [u8]),
+    ) -> io::Result<usize> {
+        assert!(range.start.is_multiple_of(size(BLOCK_BYTES)), "direct I/O needs an aligned address");
+        let mut inner = super::buffer::Pool::default().take(range.len());
+        let inner = &mut inner[..range.len()];
+        let mut at = offset;
+        let mut count = 0;
+        for part in [before, &mut *inner, after] {
+            count += Disk::read(self, file, at, part)?;
+            at += part.len() as u64;
+        }
+        memory.copy_in(range.start, inner).map_err(io::Error::other)?;
+        Ok(count)
     }
 
     fn write(&self, file: &str, offset: u64, parts: &[&[u8]]) -> io::Result<()> {

@@ -3,14 +3,14 @@
 //! A batch with a data key encrypts each record in place as it is added, so encryption needs no buffer of its own.
 
 use super::{
+    blocks::{BLOCK_BYTES, BlockSums},
     encrypted,
-    record::{Header, Layout, Position, Record, Salt},
+    record::{Header, Layout, Position, RECORD_ALIGN, Record, Salt},
 };
 use crate::journal::{
     disk::buffer::{Buffer, Pool, size},
     error::{JournalError, Result},
 };
-use crc_fast::{CrcAlgorithm, Digest};
 use quarry_encryption::{DataKey, DataKeyId};
 use quarry_wire::page::Page;
 use std::{mem, ops::Range, sync::Arc};
@@ -18,23 +18,29 @@ use tokio::sync::OwnedSemaphorePermit;
 
 /// Smaller batches are copied together, because padding each to a block would waste more than 1.6% of the space.
 const IN_PLACE_BYTES_MIN: u64 = 256 << 10;
-/// A piece stays in the processor's cache between its copy and its checksum.
-const PIECE_BYTES: usize = 64 << 10;
 
 /// Verified pages for one append.
 #[derive(Debug, Default)]
 pub struct Batch {
     buffer: Buffer,
-    records: Vec<Record>,
+    /// Each with its size, including any block sums.
+    records: Vec<(Record, u64)>,
     bytes: u64,
     key: Option<Arc<DataKey>>,
+    has_block_sums: bool,
     /// The batch's share of the bytes in flight.
     pub(crate) permit: Option<OwnedSemaphorePermit>,
 }
 
 impl Batch {
     pub(crate) fn new(pool: &Pool, bytes: u64, key: Option<Arc<DataKey>>) -> Self {
-        Self { buffer: pool.take(size(bytes)), records: Vec::new(), bytes: 0, key, permit: None }
+        let buffer = pool.take(size(bytes + BlockSums::stored_bytes_max(bytes)));
+        Self { buffer, records: Vec::new(), bytes: 0, key, has_block_sums: false, permit: None }
+    }
+
+    /// Chooses whether plain pages get block sums. Those of encrypted pages would tell of their contents.
+    pub(crate) fn with_block_sums(self, has_block_sums: bool) -> Self {
+        Self { has_block_sums: has_block_sums && self.key.is_none(), ..self }
     }
 
     /// Adds a page. `fill` copies the payload into the batch, which then verifies that copy.
@@ -48,16 +54,16 @@ impl Batch {
 
     /// Like [`Self::push`], in one pass over the memory. `fill` gets each piece of the payload with its offset.
     pub(crate) fn push_in_pieces(&mut self, page: Page, mut fill: impl FnMut(usize, &mut [u8])) -> Result<()> {
-        let mut sum = Digest::new(CrcAlgorithm::Crc32Iscsi);
-        for (index, piece) in self.payload_mut(&page).chunks_mut(PIECE_BYTES).enumerate() {
-            fill(index * PIECE_BYTES, piece);
-            sum.update(piece);
+        let mut sums = BlockSums::default();
+        for (index, block) in self.payload_mut(&page).chunks_mut(BLOCK_BYTES).enumerate() {
+            fill(index * BLOCK_BYTES, block);
+            sums.push(block);
         }
 
-        if sum.finalize() != u64::from(page.content.payload_crc) {
+        if sums.crc() != page.content.payload_crc {
             return Err(JournalError::Mismatch);
         }
-        self.add(Record::Page(page));
+        self.add(Record::Page(page), self.has_block_sums.then_some(&sums));
         Ok(())
     }
 
@@ -75,7 +81,7 @@ impl Batch {
     }
 
     pub(crate) fn pages(&self) -> impl Iterator<Item = &Page> {
-        self.records.iter().filter_map(Record::page)
+        self.records.iter().filter_map(|(record, _)| record.page())
     }
 
     pub(crate) fn key_id(&self) -> Option<DataKeyId> {
@@ -99,11 +105,11 @@ impl Batch {
         let layout = self.layout();
         let mut headers = Vec::with_capacity(self.records.len());
         let mut start = 0;
-        for record in self.records.drain(..) {
-            let is_last = start + record.bytes(layout) == self.bytes;
-            let span = if is_last { padded - start } else { record.bytes(layout) };
+        for (record, bytes) in self.records.drain(..) {
+            let is_last = start + bytes == self.bytes;
+            let span = if is_last { padded - start } else { bytes };
             let place = &mut self.buffer[size(start)..][..size(span)];
-            place[size(record.unpadded_bytes(layout))..].fill(0);
+            place[size(bytes)..].fill(0);
             let header = Header { at: Position { offset: at.offset + start, ..at }, synced, span, record };
             header.write(salt, layout, place);
             headers.push(header);
@@ -117,12 +123,21 @@ impl Batch {
     }
 
     /// Adds a record whose plain payload is in place.
-    fn add(&mut self, record: Record) {
-        let place = self.extend(record.bytes(self.layout()));
-        if let Some(key) = &self.key {
-            encrypted::encrypt(key, &record, &mut self.buffer[place]);
+    fn add(&mut self, record: Record, sums: Option<&BlockSums>) {
+        let end = record.unpadded_bytes(self.layout());
+        let payload_bytes = record.page().map_or(0, |page| page.content.payload_bytes);
+        let sums_bytes = if sums.is_some() { BlockSums::stored_bytes(payload_bytes) } else { 0 };
+        let bytes = (end + sums_bytes).next_multiple_of(RECORD_ALIGN);
+        let place = self.extend(bytes);
+        let place = &mut self.buffer[place];
+        place[size(end)..].fill(0);
+        if let Some(sums) = sums {
+            sums.write(&mut place[size(end)..size(end + sums_bytes)]);
         }
-        self.records.push(record);
+        if let Some(key) = &self.key {
+            encrypted::encrypt(key, &record, place);
+        }
+        self.records.push((record, bytes));
     }
 
     fn extend(&mut self, bytes: u64) -> Range<usize> {
@@ -139,13 +154,15 @@ pub(crate) struct Packer {
     pool: Pool,
     segment_bytes: u64,
     key: Option<Arc<DataKey>>,
+    has_block_sums: bool,
     packed: Vec<Batch>,
     open: Option<Batch>,
 }
 
 impl Packer {
-    pub(crate) fn new(pool: &Pool, segment_bytes: u64, key: Option<Arc<DataKey>>) -> Self {
-        Self { pool: pool.clone(), segment_bytes, key, packed: Vec::new(), open: None }
+    pub(crate) fn new(pool: &Pool, segment_bytes: u64, key: Option<Arc<DataKey>>, has_block_sums: bool) -> Self {
+        let has_block_sums = has_block_sums && key.is_none();
+        Self { pool: pool.clone(), segment_bytes, key, has_block_sums, packed: Vec::new(), open: None }
     }
 
     /// Adds the pages of `batch` for which `wanted` is true. A large batch that is wanted in full is not copied.
@@ -157,8 +174,7 @@ impl Packer {
         }
         let layout = batch.layout();
         let mut start = 0;
-        for (record, wanted) in mem::take(&mut batch.records).into_iter().zip(wanted) {
-            let bytes = record.bytes(layout);
+        for ((record, bytes), wanted) in mem::take(&mut batch.records).into_iter().zip(wanted) {
             let place = &mut batch.buffer[size(start)..][..size(bytes)];
             start += bytes;
             match record {
@@ -175,7 +191,7 @@ impl Packer {
                     let open = self.with_room(bytes);
                     let copy = open.extend(bytes);
                     open.buffer[copy].copy_from_slice(place);
-                    open.records.push(record);
+                    open.records.push((record, bytes));
                 }
             }
         }
@@ -183,14 +199,16 @@ impl Packer {
 
     /// Adds a page whose payload the caller has verified.
     pub(crate) fn add_page(&mut self, page: Page, payload: &[u8]) {
-        let batch = self.with_room(self.layout().record_bytes(&page));
+        let sums = if self.has_block_sums { Some(BlockSums::of(payload)) } else { None };
+        let sums_bytes = if sums.is_some() { BlockSums::stored_bytes(page.content.payload_bytes) } else { 0 };
+        let batch = self.with_room(self.layout().record_bytes(&page) + sums_bytes.next_multiple_of(RECORD_ALIGN));
         batch.payload_mut(&page).copy_from_slice(payload);
-        batch.add(Record::Page(page));
+        batch.add(Record::Page(page), sums.as_ref());
     }
 
     /// Adds a record without a payload.
     pub(crate) fn add_record(&mut self, record: Record) {
-        self.with_room(record.bytes(self.layout())).add(record);
+        self.with_room(record.bytes(self.layout())).add(record, None);
     }
 
     pub(crate) fn finish(mut self) -> Vec<Batch> {

@@ -16,7 +16,7 @@
 //!          u32 shard, u32 generation, u64 grant number, u32 slot, u16 key length, key
 //!     page only: u8 frame kind, u64 payload length, u32 payload CRC-32C,
 //!          u64 offset in the object (0), u32 encryption key id (0)
-//! the payload of a page, then zeros up to the next record
+//! the payload of a page, perhaps its block sums (`blocks.rs`), then zeros up to the next record
 //! ```
 
 use super::encrypted::{self, Access, Cipher, FormatError, NAME_GROWTH_BYTES, PAGE_GROWTH_BYTES};

@@ -97,7 +97,7 @@ impl Log {
     }
 
     /// Copies `entries`, which lie in order in one segment, to the head. Afterwards each is copied or known as damaged.
-    pub(super) fn copy_pages(&mut self, entries: &[Entry], reserve: Reserve) -> Result<()> {
+    pub(crate) fn copy_pages(&mut self, entries: &[Entry], reserve: Reserve) -> Result<()> {
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return Ok(()) };
         let mut records = self.contents.read_records(first, last)?;
         let mut packer = self.packer();

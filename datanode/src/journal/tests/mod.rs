@@ -1,5 +1,6 @@
 //! Tests of the journal as a whole.
 
+mod blocks;
 mod crashes;
 mod damage;
 mod encryption;
