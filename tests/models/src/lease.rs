@@ -3,6 +3,9 @@
 //! One tick is one step of the fastest clock. The leader's clock may skip every other tick, and all ticks while its host
 //! is suspended. The client's clock may skip one tick per lease. A follower may become the successor, replace the only
 //! value and grant its slot again. Bounds: one change of leader, one heartbeat in flight, one lease horizon.
+//!
+//! The get of an object takes no leader lease: a follower confirms the leader after the get has begun. One such get is
+//! in flight.
 
 use crate::{Model, check, require};
 
@@ -30,6 +33,8 @@ struct Lease {
     guards: Guards,
     /// Whether the reader itself replaces the value.
     is_own_write: bool,
+    /// Whether reads wait for a majority instead of using the leader lease.
+    is_fresh: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default)]
@@ -43,6 +48,15 @@ struct State {
     /// The rest of the reader's lease on the slot, and whether its clock has skipped a tick of it.
     reader: (u8, bool),
     has_read_stale: bool,
+    get: Option<FreshGet>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+struct FreshGet {
+    /// On the reader's clock.
+    age: u8,
+    follows_replace: bool,
+    is_confirmed: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default)]
@@ -78,6 +92,9 @@ enum Action {
     Replace,
     Grant,
     Resolve,
+    Begin,
+    Confirm,
+    Answer,
 }
 
 impl Lease {
@@ -98,6 +115,9 @@ impl State {
             leader.log_time = HORIZON.min(leader.log_time + 1);
         }
         self.reader = (self.reader.0.saturating_sub((!reader_skips).into()), self.reader.1 || reader_skips);
+        if let Some(get) = &mut self.get {
+            get.age = HORIZON.min(get.age + u8::from(!reader_skips));
+        }
         self.promises = self.promises.map(|promise| promise.saturating_sub(1));
         self.successor = self.successor.map(|time| (HORIZON + QUARANTINE).min(time + 1));
         Some(())
@@ -115,9 +135,15 @@ impl Model for Lease {
     fn actions(&self) -> Vec<Action> {
         use Action::{Accept, Elect, Grant, Replace, Reply, Resolve, Restart, Resume, Send, Suspend, Tick, Transfer};
         let tick = |leader_skips| [false, true].map(|reader_skips| Tick { leader_skips, reader_skips });
-        let steps = [Send, Reply, Suspend, Resume, Elect, Transfer, Replace, Grant, Resolve];
+        let steps = [Suspend, Resume, Elect, Transfer, Replace, Grant];
         let followers = (0..2).flat_map(|follower| [Accept(follower), Restart(follower)]);
-        [false, true].into_iter().flat_map(tick).chain(steps).chain(followers).collect()
+        // Without heartbeats, no follower's promise delays an election.
+        let reads = if self.is_fresh {
+            vec![Action::Begin, Action::Confirm, Action::Answer]
+        } else {
+            followers.chain([Send, Reply, Resolve]).collect()
+        };
+        [false, true].into_iter().flat_map(tick).chain(steps).chain(reads).collect()
     }
 
     fn step(&self, state: &State, action: Action) -> Option<State> {
@@ -170,6 +196,21 @@ impl Model for Lease {
                 next.reader = (HORIZON - leader.log_time, false);
                 next.has_read_stale |= self.is_own_write && state.slot != Slot::Committed;
             }
+            Action::Begin => {
+                require(state.get.is_none())?;
+                next.get =
+                    Some(FreshGet { age: 0, follows_replace: state.slot != Slot::Committed, is_confirmed: false });
+                next.reader = (0, false);
+            }
+            Action::Confirm => {
+                require(!is_elected && !leader.is_suspended)?;
+                next.get.as_mut()?.is_confirmed = true;
+            }
+            Action::Answer => {
+                let get = next.get.take().filter(|get| get.is_confirmed && !leader.is_suspended)?;
+                next.reader.0 = (HORIZON - leader.log_time).saturating_sub(get.age);
+                next.has_read_stale |= get.follows_replace;
+            }
         }
         Some(next)
     }
@@ -182,7 +223,7 @@ impl Model for Lease {
 
 #[test]
 fn with_drifting_clocks_a_client_reads_its_own_write_and_leases_hold() {
-    let states = check(&Lease { guards: Guards::AsBuilt, is_own_write: true }).unwrap();
+    let states = check(&Lease { guards: Guards::AsBuilt, is_own_write: true, is_fresh: false }).unwrap();
     assert!(states > 10_000, "only {states} states were reached");
 }
 
@@ -190,18 +231,27 @@ fn with_drifting_clocks_a_client_reads_its_own_write_and_leases_hold() {
 fn without_any_one_guard_a_deposed_leader_hides_a_clients_own_write() {
     use Guards::{LeaseAsLongAsPromise, LeaseFromReply, RestartVotesAtOnce, SuspendKeepsLease, TransferKeepsLease};
     for guards in [LeaseAsLongAsPromise, LeaseFromReply, RestartVotesAtOnce, TransferKeepsLease, SuspendKeepsLease] {
-        assert_eq!(check(&Lease { guards, is_own_write: true }).unwrap_err().violation, STALE);
+        assert_eq!(check(&Lease { guards, is_own_write: true, is_fresh: false }).unwrap_err().violation, STALE);
     }
 }
 
 #[test]
 fn a_deposed_leader_whose_clock_lags_by_the_quarantine_leases_granted_memory() {
-    let model = Lease { guards: Guards::LeaseAsLongAsPromise, is_own_write: false };
+    let model = Lease { guards: Guards::LeaseAsLongAsPromise, is_own_write: false, is_fresh: false };
     assert_eq!(check(&model).unwrap_err().violation, REUSED);
 }
 
 #[test]
 fn a_leader_that_misses_its_suspension_leases_granted_memory() {
-    let model = Lease { guards: Guards::SuspendKeepsLease, is_own_write: false };
+    let model = Lease { guards: Guards::SuspendKeepsLease, is_own_write: false, is_fresh: false };
     assert_eq!(check(&model).unwrap_err().violation, REUSED);
+}
+
+/// The pause of a virtual machine is a suspension that the leader cannot see.
+#[test]
+fn across_an_unseen_pause_only_a_majority_keeps_a_get_fresh_and_its_lease_safe() {
+    let model = |is_fresh| Lease { guards: Guards::SuspendKeepsLease, is_own_write: true, is_fresh };
+    assert_eq!(check(&model(false)).unwrap_err().violation, STALE);
+    let states = check(&model(true)).unwrap();
+    assert!(states > 1_000, "only {states} states were reached");
 }
