@@ -7,7 +7,7 @@ use crate::{
 };
 use futures::future::join_all;
 use quarry_client::{Client, GetError, Object, ObjectError, ObjectOptions};
-use quarry_tests::{Signal, soon, strace::Strace};
+use quarry_tests::{LocalSpec, Signal, soon, strace::Strace};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -19,8 +19,9 @@ const DELAY: &str = "800ms";
 /// One data node, which reads 32 small pages from its journal at once, and four from the origin.
 async fn start() -> (Rig, Site) {
     let config = &[("origin.reads", "1")];
-    let rig = Setup { data_nodes: 1, config, change: |spec| spec.node_silence_ms = 120_000, ..Setup::default() };
-    let rig = rig.start().await;
+    // Without eviction, a put leaves no page in memory.
+    let change = |spec: &mut LocalSpec| (spec.node_silence_ms, spec.eviction.low_water_permille) = (120_000, 0);
+    let rig = Setup { data_nodes: 1, config, change, ..Setup::default() }.start().await;
     let site = rig.site_with(Backend::Folder, |spec| spec.copies(1)).await;
     (rig, site)
 }

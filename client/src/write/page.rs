@@ -1,7 +1,7 @@
 //! Writes one page of an object: a bulk durable value that is filled in place, or sent from the caller's memory.
 //!
-//! A page occupies its slot only until it is journaled, so pages use a few coarse slot sizes. Objects of all lengths
-//! then share a few slab pools.
+//! A page occupies its slot only until it is journaled, unless it is small and the shard has memory to spare. Pages
+//! therefore use a few coarse slot sizes, and objects of all lengths share a few slab pools.
 
 use super::{
     Writer,

@@ -1,12 +1,16 @@
 //! Evicts the cached records of the namespaces that are close to their limit in the metadata budget.
 //!
 //! Values that are only in the disk tier go first, because they are older than those in memory. A durable namespace
-//! loses only its copies in memory (*Durable means durable*).
+//! loses only its copies in memory (*Durable means durable*). Speculative slabs go long before any namespace is close to
+//! its limit.
 
 use crate::{groups::Groups, replica::hosted::PROPOSAL_TIMEOUT, shard::HostedShard};
-use quarry_meta_state::shard::{
-    Ages, ShardCommand,
-    metadata::{Account, Part},
+use quarry_meta_state::{
+    Shard,
+    shard::{
+        Ages, ShardCommand,
+        metadata::{Account, Part},
+    },
 };
 use quarry_raft::Term;
 use quarry_wire::ids::NamespaceId;
@@ -28,6 +32,8 @@ pub(crate) async fn run_evictor(groups: Arc<Groups>, index: usize) {
     let shard = &groups.shards[index];
     let mut watch = shard.hosted.watch();
     let mut ages: Option<(Term, Ages)> = None;
+    // No speculative slab is granted during an excess, so the search ends once it has found none.
+    let mut may_have_speculative = true;
     loop {
         if let Ok(Err(_)) = timeout(IDLE_POLL, watch.changed()).await {
             return;
@@ -36,12 +42,19 @@ pub(crate) async fn run_evictor(groups: Arc<Groups>, index: usize) {
         let term = shard.hosted.leads().ok();
         ages.take_if(|(known, _)| Some(*known) != term);
         let over = if term.is_some() { over_their_limits(shard) } else { Vec::new() };
+        let excess = shard.admission.budget().map_or(0, |it| it.speculative_excess(shard.hosted.read(Shard::metadata)));
+        may_have_speculative |= excess == 0;
+        let reclaims = excess > 0 && may_have_speculative;
         if let Some(term) = term
-            && !over.is_empty()
+            && (reclaims || !over.is_empty())
         {
             shard.settle_leases(term).await;
             let (_, ages) = ages.get_or_insert_with(|| (term, Ages::new(shard.leases.inherited())));
-            run_round(shard, &over, ages).await;
+            if reclaims {
+                may_have_speculative = evict_speculative(shard, excess, ages).await;
+            } else {
+                run_round(shard, &over, ages).await;
+            }
         }
         sleep(began.elapsed().clamp(PAUSE, IDLE_POLL)).await;
     }
@@ -74,6 +87,26 @@ async fn run_round(shard: &HostedShard, over: &[(NamespaceId, Account)], ages: &
             largest_evicting = largest_evicting.max(size);
         }
     }
+}
+
+/// Returns whether it has found victims.
+async fn evict_speculative(shard: &HostedShard, bytes: u64, ages: &mut Ages) -> bool {
+    let Ok(now) = shard.hosted.log_now() else { return true };
+    let state = shard.hosted.frozen();
+    let mut victims = Vec::new();
+    for namespace in state.object_namespaces() {
+        let cached = state.metadata_of(namespace).cached;
+        if cached > 0 && victims.is_empty() {
+            let bytes = bytes + cached / BATCH_DIVISOR;
+            victims = state.metadata_victims(namespace, bytes, now, ages, |slab| shard.leases.of(slab));
+            victims.retain(|victim| state.is_speculative(victim.sequence));
+        }
+    }
+    // While the copy exists, apply must copy whatever it changes.
+    drop(state);
+    let has_victims = !victims.is_empty();
+    shard.evict(victims).await;
+    has_victims
 }
 
 /// Returns whether it has found victims.

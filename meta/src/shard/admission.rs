@@ -241,6 +241,12 @@ impl Admitter {
         self.check_room(namespace, Part::Outcomes)
     }
 
+    /// Whether a put may leave its pages in memory. They must give way to any other use, which takes eviction.
+    pub(crate) fn admits_speculative(&self) -> bool {
+        let Limits { share, may_evict, .. } = self.limits();
+        may_evict && share.is_none_or(|share| share.budget.admits_speculative(self.replica.read(Shard::metadata)))
+    }
+
     /// Checks for room without waiting, for what a read can do without.
     pub(crate) fn check_room(&self, namespace: NamespaceId, part: Part) -> Result<(), Refusal> {
         match self.account(namespace) {

@@ -219,8 +219,10 @@ impl Evictor {
         victims.retain(|victim| {
             !shard.tier.grace.lock().postpone_eviction(state.spill_planner(), victim.grant.sequence, pace.now)
         });
-        // Home sets use the age of each node's victims. Those evicted for a quota say nothing about a node's memory.
-        let slabs = victims.iter().filter_map(|victim| Some((state.grant_of(victim.grant)?, victim.last_used)));
+        // Home sets use the age of each node's victims. Speculative ones, and those evicted for a quota, say nothing
+        // about a node's memory.
+        let wanted_slabs = victims.iter().filter(|victim| !state.is_speculative(victim.grant.sequence));
+        let slabs = wanted_slabs.filter_map(|victim| Some((state.grant_of(victim.grant)?, victim.last_used)));
         let for_memory = slabs.filter(|(grant, _)| !recent.at_quota.contains_key(&grant.namespace));
         for (grant, _) in for_memory.clone() {
             shard.eviction.pin_limit.record_shortage(grant.namespace);

@@ -26,12 +26,16 @@ use quarry_proto::{
 use quarry_trust::Caller;
 use quarry_wire::{
     ids::{NamespaceId, ShardId},
+    limits::STREAMED_BYTES_MAX,
     object::SESSION_TTL,
     sharing::Host,
     units::millis,
     version::Version,
 };
 use tokio::time::Instant;
+
+/// The slot of a small page, which also holds its header, is smaller than this.
+const SMALL_SLOT_BYTES_END: u64 = 2 * STREAMED_BYTES_MAX;
 
 impl ObjectsService {
     pub(super) async fn grant_pages(
@@ -44,10 +48,12 @@ impl ObjectsService {
         if request.hold_ms != 0 {
             return Err(Refusal::malformed("hold_ms", "0: the hold belongs to the object", request.hold_ms));
         }
-        let terms = terms(&request)?;
+        let mut terms = terms(&request)?;
         let grant = required("grant", request.grant)?;
         caller.is_writer(convert::writer_id(&grant.writer)?, "GrantPages")?;
-        let (_, policy) = self.enter(grant.shard, NamespaceId(grant.namespace), grant.seen, deadline).await?;
+        let (shard, policy) = self.enter(grant.shard, NamespaceId(grant.namespace), grant.seen, deadline).await?;
+        // Small pages stay in memory for their first read. The planner makes the grant bulk again if memory is half full.
+        terms.bulk = u64::from(grant.slot_size) >= SMALL_SLOT_BYTES_END || !shard.admission.admits_speculative();
 
         // Without an origin no page awaits an upload, so the limit on such pages does not apply.
         let unuploaded_percent = if policy.origin.is_some() { Some(self.settings.unuploaded_percent) } else { None };

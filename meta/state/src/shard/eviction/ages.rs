@@ -5,11 +5,7 @@
 //! use. Reads do not touch the queues. An entry is checked when it reaches the front, and queued again if its slab was
 //! used meanwhile, so a slab costs a few steps each time that it goes cold.
 
-use super::{
-    candidates::{NEW_FOR, SlabUse},
-    headroom::REACTION,
-    view::SlabView,
-};
+use super::{candidates::SlabUse, headroom::REACTION, view::SlabView};
 use crate::shard::writes::grants::Slab;
 use quarry_wire::{
     ids::{Generation, NamespaceId, NodeId, Ordinal},
@@ -198,7 +194,7 @@ impl Ages {
             {
                 for scope in Scope::all_of(slab) {
                     if let Some(queue) = self.queues.get_mut(&scope) {
-                        queue.push(*id, Part::Young(slab.first_use().after(NEW_FOR)));
+                        queue.push(*id, Part::Young(view.new_until(slab, slab.first_use())));
                     }
                 }
             }
@@ -276,7 +272,7 @@ fn prefetched<'a>(slabs: &'a [&'a Slab]) -> &'a [&'a Slab] {
 }
 
 impl SlabView<'_> {
-    /// Where `slab` belongs in the queue of `scope`. It is old once it has been unused for [`NEW_FOR`], and its
+    /// Where `slab` belongs in the queue of `scope`. It is old once it is [no longer new](Self::new_until), and its
     /// eviction would need no quarantine.
     fn part_of(&self, slab: &Slab, scope: Scope, now: LogTime, used: SlabUse, inherited: SlabUse) -> Part {
         let id = slab.grant.id.sequence;
@@ -287,10 +283,10 @@ impl SlabView<'_> {
         if !self.is_evictable(slab) {
             return Part::Young(now.after(RECHECK));
         }
-        let last_used = slab.first_use().max(used.last_used);
+        let last_used = self.last_use(slab, used.last_used);
         // What a leader inherits holds for all slabs alike, and so makes none younger than another.
         let own = if used == inherited { SlabUse::default() } else { used };
-        let unused_from = slab.filled_at().max(own.last_used).after(NEW_FOR);
+        let unused_from = self.new_until(slab, slab.filled_at().max(own.last_used));
         let old_from = unused_from.max(self.free_at(id, own.leased_until));
         if now < old_from {
             return Part::Young(old_from);

@@ -5,7 +5,7 @@
 //! lease only because their readers have not come yet.
 //!
 //! A move does not count as a use: its slab inherits the age of its sources. A new leader knows no earlier
-//! uses, and orders those slabs by the versions of their values.
+//! uses, and orders those slabs by the versions of their values. A speculative slab counts as never used.
 //!
 //! A [`Scope`] is a node or a namespace that needs room, and its [`Window`] lists its oldest slabs. A *whole* window
 //! lists all of them.
@@ -80,7 +80,7 @@ impl SlabView<'_> {
     ) -> Vec<Candidate<'a>> {
         let mut candidates = Vec::from_iter(slabs.filter_map(|slab| self.candidate(slab, None)));
         for candidate in &mut candidates {
-            candidate.last_used = candidate.last_used.max(leased(candidate.id));
+            candidate.last_used = self.last_use(candidate.slab, leased(candidate.id));
         }
         candidates.sort_by_key(|candidate| (candidate.last_used, candidate.slab.written(), candidate.id));
         candidates
@@ -106,11 +106,11 @@ impl SlabView<'_> {
             let written = candidate.slab.filled_at();
             if candidate.slab.grant.purpose != Purpose::Move {
                 let left = new_bytes.entry(candidate.slab.grant.namespace).or_default();
-                candidate.is_new = candidate.total() <= *left && now < written.after(NEW_FOR);
+                candidate.is_new = candidate.total() <= *left && now < self.new_until(candidate.slab, written);
                 *left = left.saturating_sub(candidate.total());
             }
             let SlabUse { last_used, leased_until } = uses(candidate.id);
-            candidate.last_used = candidate.last_used.max(last_used);
+            candidate.last_used = self.last_use(candidate.slab, last_used);
             candidate.wait = self.free_at(candidate.id, leased_until).since(now);
         }
         candidates.sort_by_key(|it| (it.is_new, it.wait.max(soon), it.last_used, it.slab.written(), it.id));

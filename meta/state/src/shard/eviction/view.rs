@@ -3,19 +3,20 @@
 //! The planners of eviction, drains and compaction read it. Apply validates victims through it too, so planning and
 //! apply use one rule.
 
-use super::cold::Cold;
+use super::{candidates::NEW_FOR, cold::Cold};
 use crate::{
     cow_arc::CowArc,
     ordered::Map,
     shard::{
         Shard,
         memory::{holdings::Memory, occupancy::Occupancy},
+        objects::Objects,
         pin_table::Pins,
         writes::grants::Slab,
     },
 };
 use quarry_wire::{
-    grant::{Class, Grant},
+    grant::{Class, Grant, Purpose},
     ids::{ExtentId, NamespaceId, NodeId, Ordinal},
     units::LogTime,
 };
@@ -34,6 +35,7 @@ pub(in crate::shard) struct SlabView<'a> {
     /// The ID that the next slab will get.
     pub(super) next_slab: Ordinal,
     cold: &'a Cold,
+    objects: &'a Objects,
     horizon: LogTime,
     quarantine: Duration,
     is_durable_enabled: bool,
@@ -49,10 +51,18 @@ impl Shard {
             used: &self.used,
             next_slab: self.next_grant().sequence,
             cold: &self.cold,
+            objects: &self.objects,
             horizon: self.horizon,
             quarantine: self.settings.quarantine,
             is_durable_enabled: self.durable.enabled,
         }
+    }
+
+    /// Whether the slab is *speculative*: it holds pages of objects that their put, and not a read, has left in memory.
+    /// Such a slab only borrows unused memory, so it is evicted before all others once it is cold.
+    #[must_use]
+    pub fn is_speculative(&self, slab: Ordinal) -> bool {
+        self.slabs.get(&slab).is_some_and(|slab| self.slab_view().is_speculative(slab))
     }
 }
 
@@ -68,6 +78,21 @@ impl SlabView<'_> {
     /// Whether the slab's values are expendable or also in journals.
     pub(in crate::shard) fn has_evictable_class(&self, slab: &Slab) -> bool {
         slab.grant.class == Class::Cache || self.is_durable_enabled
+    }
+
+    /// Implements [`Shard::is_speculative`].
+    pub(super) fn is_speculative(&self, slab: &Slab) -> bool {
+        slab.grant.purpose != Purpose::Load && self.objects.namespaces.contains(&slab.grant.namespace)
+    }
+
+    /// The use by which `slab` ranks, if the leader has recorded its last one at `recorded`.
+    pub(super) fn last_use(&self, slab: &Slab, recorded: LogTime) -> LogTime {
+        if self.is_speculative(slab) { LogTime(0) } else { slab.first_use().max(recorded) }
+    }
+
+    /// Until when `slab`, which was written or used `at`, is spared for the readers that may yet come.
+    pub(super) fn new_until(&self, slab: &Slab, at: LogTime) -> LogTime {
+        if self.is_speculative(slab) { LogTime(0) } else { at.after(NEW_FOR) }
     }
 
     pub(super) fn is_evictable(&self, slab: &Slab) -> bool {

@@ -17,6 +17,9 @@ const SMALL_DIVISOR: u64 = 32;
 const RESERVE_PERCENT: u64 = 10;
 /// Health warns when the records take this much of their part.
 const WARN_PERCENT: u64 = 70;
+/// Speculative slabs are granted while the records take less than this much of their part, and evicted from this much.
+const SPECULATE_PERCENT: u64 = 30;
+const RECLAIM_PERCENT: u64 = 50;
 /// Paced requests fill 1/N of the part for outcomes in the time for which those are kept.
 const PACE_DIVISOR: u64 = 3;
 
@@ -24,6 +27,8 @@ const _: () =
     assert!(Part::Records.percent() + Part::Outcomes.percent() + Part::Pins.percent() + RESERVE_PERCENT == 100);
 // The warning must precede the first eviction.
 const _: () = assert!(WARN_PERCENT < 100 * EVICT_FACTOR / (EVICT_FACTOR + 1) && EVICT_FACTOR < REFUSE_FACTOR);
+// Speculative slabs must cause neither the warning nor the eviction of another slab.
+const _: () = assert!(SPECULATE_PERCENT < RECLAIM_PERCENT && RECLAIM_PERCENT < WARN_PERCENT);
 
 /// A part of the budget.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -89,6 +94,18 @@ impl Budget {
     #[must_use]
     pub const fn is_near(self, total: Usage) -> bool {
         Part::Records.of(total) >= self.of(Part::Records) / 100 * WARN_PERCENT
+    }
+
+    /// Whether a shard with `total` has room for further [speculative](crate::Shard::is_speculative) slabs.
+    #[must_use]
+    pub const fn admits_speculative(self, total: Usage) -> bool {
+        Part::Records.of(total) < self.of(Part::Records) / 100 * SPECULATE_PERCENT
+    }
+
+    /// The bytes of speculative slabs that a shard with `total` should evict.
+    #[must_use]
+    pub const fn speculative_excess(self, total: Usage) -> u64 {
+        Part::Records.of(total).saturating_sub(self.of(Part::Records) / 100 * RECLAIM_PERCENT)
     }
 
     /// The pause after a paced request that leaves `bytes` of outcomes.

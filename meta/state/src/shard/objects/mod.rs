@@ -89,7 +89,7 @@ use table::Table;
 pub(crate) struct Objects {
     /// Set by the first [`ObjectCommand`]. Until then, all other fields are empty and snapshots omit them.
     pub(super) enabled: bool,
-    namespaces: BTreeSet<NamespaceId>,
+    pub(super) namespaces: BTreeSet<NamespaceId>,
     sessions: Sessions,
     table: Table,
     /// Snapshots store this field separately, and only from version 10.
