@@ -345,6 +345,7 @@ async fn mutated_control_requests_commit_nothing_unattested() {
         host: "host".to_owned(),
         slabs: 2,
         turn: 1,
+        on_host: true,
         shard: SHARD,
         request: request(),
         writer,
@@ -453,6 +454,7 @@ async fn mutated_durable_requests_lose_no_page() {
         notice_ms: 1_000,
         received: 2,
         reader: 9,
+        stripe: 1,
     };
     let read = v1::ReadPageRequest { name: Some(name.clone()), options: Some(options) };
     send_mutants(node, "/quarry.v1.Journal/ReadPage", &read, seed).await;
@@ -577,6 +579,7 @@ async fn mutated_object_requests_publish_and_remove_nothing() {
         recheck: true,
         awaited: true,
         includes_never: true,
+        lease_ms: 500,
     };
 
     let describe = v1::DescribeObjectsRequest { seen: known.changes.and_then(|changes| changes.at) };

@@ -214,6 +214,7 @@ impl MetaNode {
             config: Arc::clone(&config),
             settings: objects,
             groups: Arc::clone(&groups),
+            liveness: Arc::clone(&liveness),
             allocator: Arc::clone(&allocator),
             origins,
             journals,

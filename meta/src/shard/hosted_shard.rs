@@ -104,6 +104,11 @@ impl HostedShard {
         self.horizon.ensure_covers(&self.hosted, wanted, deadline).await
     }
 
+    /// Like [`Self::cover_lease`], but does not wait.
+    pub(crate) fn cover_later_leases(&self, wanted: Duration) -> Result<(), Refusal> {
+        self.horizon.raise_ahead(&self.hosted, wanted)
+    }
+
     /// Waits until the caller is the first of the durable grants that wait for memory. It stays so while it holds the
     /// guard.
     pub(crate) async fn queue_for_slab(&self) -> MutexGuard<'_, ()> {

@@ -1,15 +1,33 @@
 //! The queue of durable values that callers want in memory. Resolves and pins add keys and wait, and the shard's load
 //! planner (`copies/loads.rs`) takes them. All callers of a key share one load.
+//!
+//! A *deferred* load has no caller that waits. Such keys gather for a while, so that they share their log entries.
 
-use super::pending_loads::{PendingLoads, wait};
+use super::pending_loads::{PENDING_MAX, PendingLoads, wait};
 use parking_lot::Mutex;
 use quarry_wire::{ids::NamespaceId, key::Key};
-use std::{collections::BTreeMap, mem, time::Duration};
-use tokio::{sync::Notify, time::Instant};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    mem,
+    time::Duration,
+};
+use tokio::{
+    sync::Notify,
+    time::{Instant, timeout_at},
+};
 use tokio_util::sync::CancellationToken;
 
 /// The longest time that a reader waits for a load. It then streams the value from a journal.
 pub(crate) const READ_WAIT_MAX: Duration = Duration::from_millis(500);
+/// How long deferred loads gather.
+const DEFERRAL: Duration = Duration::from_millis(250);
+/// The log entries of a load take about as long as this many reads of small pages from a journal.
+const SHARED_PAGES_MIN: usize = 16;
+
+/// Whether a call for this many small pages gains by waiting for a log entry, rather than reading each from a journal.
+pub(crate) const fn is_worth_a_wait(pages: usize) -> bool {
+    pages >= SHARED_PAGES_MIN
+}
 
 /// The reason for a load, in order of priority.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -34,6 +52,9 @@ struct State {
     pending: PendingLoads<Pending>,
     /// The pending keys that the load planner has not taken yet.
     queued: Batches,
+    deferred: BTreeSet<(NamespaceId, Key)>,
+    /// When the keys in `deferred` become pending. `None` while there are none.
+    deferred_until: Option<Instant>,
 }
 
 struct Pending {
@@ -47,6 +68,17 @@ impl LoadQueue {
         wait(self.request(demand, namespace, keys, deadline.max(Instant::now() + READ_WAIT_MAX)), deadline).await;
     }
 
+    /// Requests the loads after [`DEFERRAL`], for later readers.
+    pub(crate) fn defer(&self, namespace: NamespaceId, keys: Vec<Key>) {
+        let mut state = self.state.lock();
+        let room = PENDING_MAX - state.deferred.len();
+        state.deferred.extend(keys.into_iter().take(room).map(|key| (namespace, key)));
+        if state.deferred_until.is_none() && !state.deferred.is_empty() {
+            state.deferred_until = Some(Instant::now() + DEFERRAL);
+            self.wake.notify_one();
+        }
+    }
+
     /// Requests the loads, which may start until `wanted_until`.
     fn request(
         &self,
@@ -55,7 +87,7 @@ impl LoadQueue {
         keys: Vec<Key>,
         wanted_until: Instant,
     ) -> Vec<CancellationToken> {
-        let State { pending, queued } = &mut *self.state.lock();
+        let State { pending, queued, .. } = &mut *self.state.lock();
         let mut loads = Vec::with_capacity(keys.len());
         for key in keys {
             let prolong = |load: &mut Pending| load.wanted_until = load.wanted_until.max(wanted_until);
@@ -77,8 +109,29 @@ impl LoadQueue {
 
     /// Waits for a request and takes the queued keys. The caller must [`finish`](Self::finish) each of them.
     pub(crate) async fn take(&self) -> Batches {
-        self.wake.notified().await;
+        let deferred_until = self.state.lock().deferred_until;
+        match deferred_until {
+            Some(until) => {
+                _ = timeout_at(until, self.wake.notified()).await;
+                if until <= Instant::now() {
+                    self.request_deferred();
+                }
+            }
+            None => self.wake.notified().await,
+        }
         mem::take(&mut self.state.lock().queued)
+    }
+
+    fn request_deferred(&self) {
+        let deferred = {
+            let mut state = self.state.lock();
+            state.deferred_until = None;
+            mem::take(&mut state.deferred)
+        };
+        let wanted_until = Instant::now() + READ_WAIT_MAX;
+        for (namespace, key) in deferred {
+            self.request(Demand::Read, namespace, vec![key], wanted_until);
+        }
     }
 
     /// Finishes the loads that are no longer wanted, and removes them from `keys`.
@@ -101,6 +154,22 @@ impl LoadQueue {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn deferred_loads_gather_and_delay_no_other_load() {
+        let (queue, namespace, began) = (LoadQueue::default(), NamespaceId(1), Instant::now());
+        let [first, second, awaited] = ["first", "second", "awaited"].map(|key| Key::new(key).unwrap());
+        let take = async || queue.take().await.remove(&(Demand::Read, namespace)).unwrap_or_default();
+        queue.defer(namespace, vec![first.clone()]);
+        queue.load(Demand::Read, namespace, vec![awaited.clone()], began).await;
+        assert_eq!(take().await, [awaited]);
+
+        tokio::time::advance(DEFERRAL / 2).await;
+        queue.defer(namespace, vec![second.clone(), first.clone()]);
+        assert!(!queue.is_loading(namespace, &first), "a reader must not wait for it");
+        assert_eq!(take().await, [first, second]);
+        assert_eq!(began.elapsed(), DEFERRAL);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn callers_share_a_load_which_stays_wanted_until_the_last_one_gives_up() {

@@ -53,10 +53,9 @@ pub(crate) async fn read_leased<R>(
     read: impl Fn(&Shard, LogTime) -> (R, Leased),
 ) -> Result<(R, Duration), Refusal> {
     let read_and_lease = |state: &Shard, now: LogTime| {
-        let (reply, Leased { slabs, largest }) = read(state, now);
-        let most = if shard.eviction.writers_wait() { short_lease(largest) } else { LEASE_MAX };
-        let lease = lease(wanted.min(most), state.horizon(), now);
-        if !lease.is_zero() && shard.leases.lease(state, &slabs, now, lease).is_err() {
+        let (reply, leased) = read(state, now);
+        let lease = longest_lease(shard, state, now, wanted, &leased);
+        if !lease.is_zero() && shard.leases.lease(state, &leased.slabs, now, lease).is_err() {
             // One of the slabs is a victim whose eviction is being proposed.
             return None;
         }
@@ -79,6 +78,24 @@ pub(crate) async fn read_leased<R>(
     }
 }
 
+/// Leases memory that the confirmed leader has just read from `state`. Returns `None` if a lease that is long enough for
+/// a read would have to wait, for the horizon or for an eviction.
+pub(crate) fn lease_at_once(
+    shard: &HostedShard,
+    state: &Shard,
+    now: LogTime,
+    wanted: Duration,
+    leased: &Leased,
+) -> Option<Duration> {
+    let lease = longest_lease(shard, state, now, wanted, leased);
+    (lease >= wanted.min(LEASE_SHORT) && shard.leases.lease(state, &leased.slabs, now, lease).is_ok()).then_some(lease)
+}
+
+fn longest_lease(shard: &HostedShard, state: &Shard, now: LogTime, wanted: Duration, leased: &Leased) -> Duration {
+    let most = if shard.eviction.writers_wait() { short_lease(leased.largest) } else { LEASE_MAX };
+    lease(wanted.min(most), state.horizon(), now)
+}
+
 fn short_lease(payload_bytes: u64) -> Duration {
     LEASE_SHORT.max(Duration::from_millis(payload_bytes / SLOW_READ_BYTES_PER_MS))
 }
@@ -96,32 +113,38 @@ impl Horizon {
         deadline: Instant,
     ) -> Result<(), Refusal> {
         let requested = requested.min(LEASE_MAX);
-        let current_margin = |shard: &Hosted<Shard>| Ok(shard.read(Shard::horizon).since(shard.log_now()?));
-        let margin = current_margin(shard)?;
-        if margin >= (requested + RAISE_LEAD).max(HORIZON_AHEAD / 2) {
-            return Ok(());
-        }
-        if margin >= requested {
-            // This lease is covered. Raise the horizon in the background for later ones.
-            if let Ok(guard) = Arc::clone(&self.0).try_lock_owned() {
-                let shard = Arc::clone(shard);
-                tokio::spawn(async move {
-                    if let Err(refusal) = raise(&shard, Instant::now() + PROPOSAL_TIMEOUT).await {
-                        tracing::debug!(group = %shard.id(), %refusal, "lease horizon not raised");
-                    }
-                    drop(guard);
-                });
-            }
-            return Ok(());
+        if margin(shard)? >= requested {
+            return self.raise_ahead(shard, requested);
         }
         let Ok(_guard) = timeout_at(deadline, self.0.lock()).await else {
             return Err(refusals::not_ready("the lease horizon was not raised in time", refusals::RETRY));
         };
-        if current_margin(shard)? < requested {
+        if margin(shard)? < requested {
             raise(shard, deadline).await?;
         }
         Ok(())
     }
+
+    /// Raises the horizon in the background, if later leases of `requested` would soon have to wait for it.
+    pub(crate) fn raise_ahead(&self, shard: &Arc<Hosted<Shard>>, requested: Duration) -> Result<(), Refusal> {
+        if margin(shard)? < (requested.min(LEASE_MAX) + RAISE_LEAD).max(HORIZON_AHEAD / 2)
+            && let Ok(guard) = Arc::clone(&self.0).try_lock_owned()
+        {
+            let shard = Arc::clone(shard);
+            tokio::spawn(async move {
+                if let Err(refusal) = raise(&shard, Instant::now() + PROPOSAL_TIMEOUT).await {
+                    tracing::debug!(group = %shard.id(), %refusal, "lease horizon not raised");
+                }
+                drop(guard);
+            });
+        }
+        Ok(())
+    }
+}
+
+/// How far the horizon lies ahead.
+fn margin(shard: &Hosted<Shard>) -> Result<Duration, Refusal> {
+    Ok(shard.read(Shard::horizon).since(shard.log_now()?))
 }
 
 async fn raise(shard: &Hosted<Shard>, deadline: Instant) -> Result<(), Refusal> {

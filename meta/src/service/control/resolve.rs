@@ -10,7 +10,7 @@
 //!
 //! Both kinds load `cache` values from the disk tier, and list those that do not arrive in time as absent. A leased
 //! call also loads durable values. If that fails or is slow, the reply lists them as found but without copies, and the
-//! client reads them from a journal.
+//! client reads them from a journal. For a few small pages of objects it does so at once, and loads them later.
 //!
 //! Copies that a holder attested together share one signed *batch*. A reply contains each batch and each Merkle hash
 //! only once, and its copies refer to them by index. Pins and lookups build their replies here too.
@@ -26,7 +26,7 @@ use crate::{
     },
     shard::{
         HostedShard,
-        loads::{Demand, READ_WAIT_MAX},
+        loads::{Demand, READ_WAIT_MAX, is_worth_a_wait},
         read_leases,
         read_leases::Leased,
         recent::RecentLeases,
@@ -89,9 +89,14 @@ pub(crate) async fn resolve(
             reply
         } else {
             let unloaded = keys.iter().zip(&reply.items).filter(|(_, item)| is_unloaded(item));
+            let are_small_pages = unloaded.clone().all(|(_, item)| item.payload_bytes <= STREAMED_BYTES_MAX)
+                && shard.hosted.read(|state| state.holds_objects(namespace));
             let unloaded = unloaded.map(|(key, _)| key.clone()).collect();
-            shard.loads.load(Demand::Read, namespace, unloaded, load_deadline(wanted_lease, deadline)).await;
-            resolve_leased(shard, namespace, &keys, wanted_lease, confirmation, deadline).await?
+            if load(shard, namespace, unloaded, are_small_pages, load_deadline(wanted_lease, deadline)).await {
+                resolve_leased(shard, namespace, &keys, wanted_lease, confirmation, deadline).await?
+            } else {
+                reply
+            }
         }
     };
     if reply.items.iter().all(|item| !item.found) {
@@ -123,8 +128,25 @@ async fn resolve_leased(
     Ok(v1::ResolveReply { lease_ms: millis_u32(lease), ..reply })
 }
 
+/// Loads durable values for a reader. Returns whether it has waited for them, which a few small pages are not worth.
+pub(crate) async fn load(
+    shard: &HostedShard,
+    namespace: NamespaceId,
+    keys: Vec<Key>,
+    are_small_pages: bool,
+    until: Instant,
+) -> bool {
+    let waits = !are_small_pages || is_worth_a_wait(keys.len());
+    if waits {
+        shard.loads.load(Demand::Read, namespace, keys, until).await;
+    } else {
+        shard.loads.defer(namespace, keys);
+    }
+    waits
+}
+
 /// When to stop waiting for loads. The caller needs most of its time to read, and its lease runs from its request.
-fn load_deadline(lease: Duration, deadline: Instant) -> Instant {
+pub(crate) fn load_deadline(lease: Duration, deadline: Instant) -> Instant {
     let now = Instant::now();
     now + READ_WAIT_MAX.min(lease.min(deadline.saturating_duration_since(now)) / 4)
 }

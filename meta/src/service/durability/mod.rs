@@ -14,4 +14,4 @@ pub(crate) mod positions;
 pub(crate) mod reports;
 mod server;
 
-pub(crate) use server::DurabilityService;
+pub(crate) use server::{DurabilityService, located};

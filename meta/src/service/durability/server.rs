@@ -192,7 +192,7 @@ impl Durability for DurabilityService {
     }
 }
 
-fn located(now: LogTime, value: &Located, is_loading: bool) -> v1::Located {
+pub(crate) fn located(now: LogTime, value: &Located, is_loading: bool) -> v1::Located {
     let state = match value.availability {
         Availability::Present if is_loading && value.resident.is_empty() => State::Loading,
         Availability::Present => State::Present,

@@ -10,6 +10,7 @@
 //! | `overwrite` | the conditions of a put |
 //! | `room` | sharing the journals among puts |
 //! | `records` | the calls about published objects |
+//! | `pages` | the pages of small objects in the reply to a stat |
 //! | `md5` | the MD5 that a gateway computes after a put |
 //! | `markers` | the objects that markers name |
 //! | `revalidation` | uploaded objects that another program may have replaced |
@@ -26,6 +27,7 @@ mod multipart;
 mod namespaces;
 mod open;
 mod overwrite;
+mod pages;
 mod records;
 mod refusal;
 mod revalidation;

@@ -1,11 +1,13 @@
 //! Answers `StatObjects`, `PersistObjects`, `DeleteObjects` and `ListObjects` on a shard's leader. A *record* is an
-//! object manifest or a tombstone. The reads share read-index rounds with `Resolve`.
+//! object manifest or a tombstone. The reads share read-index rounds with `Resolve`. None accepts the leader lease,
+//! because a leader whose clocks were paused would miss its successor's puts (decision 0108).
 
-use super::{ObjectsService, keys::is_listed, mark::miss_mark, overwrite, refused};
+use super::{ObjectsService, keys::is_listed, mark::miss_mark, overwrite, pages::SmallPages, refused};
 use crate::{
     calls::refusals::{self, unexpected_outcome},
     replica::overlaps,
     service::{
+        control::resolve::add_directory_changes,
         messages, previous_release,
         validate::{list_bounds, request_id},
     },
@@ -68,13 +70,21 @@ impl ObjectsService {
         deadline: Instant,
     ) -> Result<v1::StatObjectsReply, Refusal> {
         let is_awaited = request.awaited;
+        let wanted_lease = Duration::from_millis(request.lease_ms.into());
         let keys = self.keys(request, deadline).await?;
         if is_awaited {
             keys.record_awaited();
         } else {
             self.revalidate(keys.shard, keys.namespace, &keys.keys, keys.revalidate_after, deadline).await;
         }
-        self.stat_keys(&keys, deadline).await
+        if wanted_lease.is_zero() {
+            return self.stat_keys(&keys, None, deadline).await;
+        }
+        let pages = SmallPages { shard: keys.shard, namespace: keys.namespace, keys: &keys.keys, wanted_lease };
+        // The caller may know of a restart or a revocation that has removed copies.
+        keys.shard.catch_up(keys.seen, deadline).await?;
+        pages.prepare(deadline).await?;
+        self.stat_keys(&keys, Some(&pages), deadline).await
     }
 
     pub(super) async fn persist_objects(
@@ -125,7 +135,7 @@ impl ObjectsService {
         keys.shard.objects.request(due.iter().cloned());
         // A marker's first round may wait in its queue, and the reply promises that no TTL ends the upload.
         Box::pin(self.keep_for_markers(&keys.shard.hosted, &due, deadline)).await?;
-        self.stat_keys(&keys, deadline).await
+        self.stat_keys(&keys, None, deadline).await
     }
 
     pub(super) async fn delete_objects(
@@ -215,21 +225,35 @@ impl ObjectsService {
         Ok(Keys { shard, namespace, keys, seen: request.seen, revalidate_after: policy.revalidate_after })
     }
 
-    async fn stat_keys(&self, keys: &Keys<'_>, deadline: Instant) -> Result<v1::StatObjectsReply, Refusal> {
+    async fn stat_keys(
+        &self,
+        keys: &Keys<'_>,
+        pages: Option<&SmallPages<'_>>,
+        deadline: Instant,
+    ) -> Result<v1::StatObjectsReply, Refusal> {
         let Keys { shard, namespace, ref keys, seen, .. } = *keys;
+        let pages = pages.map(|pages| (pages, self.liveness.unusable_nodes(&self.groups.directory, &[])));
         let read = |state: &Shard, now| {
             let describe = |record: &ObjectRecord| v1::ObjectInfo {
                 refusal: shard.objects.refused_deletes.get(&record.id),
                 lost_page: state.lost_page(&record.id),
                 ..info(&shard.objects, record, now)
             };
-            let item = |key| Item { info: state.object(namespace, key).map(|record| describe(record)) };
-            let mark = miss_mark(&self.mark_secret, shard.id, state.removals().into());
-            (keys.iter().map(item).collect(), mark, state.log_time().0)
+            let item = |key| Item { info: state.object(namespace, key).map(|it| describe(it)), ..Default::default() };
+            let mut items: Vec<Item> = keys.iter().map(item).collect();
+            let leased = pages.and_then(|(pages, silent)| pages.describe(state, now, &silent, &mut items));
+            let mark = Some(miss_mark(&self.mark_secret, shard.id, state.removals().into()));
+            v1::StatObjectsReply { items, mark, changes: None, applied_ms: state.log_time().0, leased }
         };
-        let (items, mark, applied_ms) = shard.hosted.read_linearized(deadline, read).await?;
-        let changes = messages::changes_since(&self.groups, seen);
-        Ok(v1::StatObjectsReply { items, mark: Some(mark), changes, applied_ms })
+        let mut reply = shard.hosted.read_linearized(deadline, read).await?;
+        reply.changes = match &mut reply.leased {
+            Some(leased) => {
+                add_directory_changes(&self.groups, leased, seen);
+                leased.changes.take()
+            }
+            None => messages::changes_since(&self.groups, seen),
+        };
+        Ok(reply)
     }
 }
 

@@ -7,6 +7,7 @@ use super::{Revalidations, records};
 use crate::{
     calls::{gate::Gate, refusals},
     config::{MetaConfig, ObjectsConfig},
+    datanodes::liveness::NodeLiveness,
     groups::Groups,
     objects::{Keeps, Origins, stalled_keys},
     replica::overlaps,
@@ -34,6 +35,7 @@ pub(crate) struct ObjectsService {
     pub(crate) config: Arc<MetaConfig>,
     pub(crate) settings: ObjectsConfig,
     pub(crate) groups: Arc<Groups>,
+    pub(crate) liveness: Arc<NodeLiveness>,
     pub(crate) allocator: Arc<Allocator>,
     pub(crate) origins: Arc<Origins>,
     pub(crate) journals: Arc<Journals>,

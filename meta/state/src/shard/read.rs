@@ -148,6 +148,12 @@ impl Shard {
         Some(Resolved { namespace, key: key.key, version, kind, payload_bytes, payload_crc, copies: Vec::new() })
     }
 
+    /// Whether a node has the value of `key` in memory.
+    #[must_use]
+    pub fn is_resident(&self, namespace: NamespaceId, key: &Key) -> bool {
+        self.values.get(&ValueKey::new(namespace, key.clone())).is_some()
+    }
+
     /// The value of `key` in the journals or in the disk tier.
     fn outside_memory(&self, key: &ValueKey) -> Option<(Version, Content)> {
         let journaled = self.durable.catalog.get(key).map(|value| (value.version, value.content));
