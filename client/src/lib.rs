@@ -62,14 +62,14 @@ pub use client::{
 #[doc(hidden)]
 pub use config::host::{Clock, Entropy, SystemClock, SystemEntropy};
 pub use config::{
-    local_path::LocalPath,
     cluster::{Cluster, ClusterError, Tls},
+    local_path::LocalPath,
     locality::{Locality, Placement},
     options::{Options, with_deadline},
 };
 pub use endpoints::{
-    local::LocalPathProbe,
     buffers::{Buffer, Buffers},
+    local::LocalPathProbe,
     probe::{PathError, PathProbe},
     rails::survey::RailProbe,
 };

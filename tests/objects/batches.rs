@@ -6,8 +6,9 @@ use crate::{
     site::{PAGE, PATIENCE, SMALL, assert_fails, content},
     store::Backend,
 };
-use futures::future::join_all;
+use futures::future::{join, join_all};
 use quarry_client::{Client, Deletion, ObjectError, ObjectKey, ObjectOptions, Options, UploadMode};
+use std::time::Duration;
 
 #[tokio::test]
 async fn the_items_of_batches_fail_independently_and_keep_their_order() {
@@ -45,6 +46,42 @@ async fn the_items_of_batches_fail_independently_and_keep_their_order() {
         }
         assert_eq!(site.keys("", 99).await, ["d/07"]);
     }
+}
+
+#[tokio::test]
+async fn concurrent_calls_share_requests_and_see_every_change_that_has_returned() {
+    const TASKS: u64 = 32;
+    let rig = Rig::shared().await;
+    let site = rig.site_with(Backend::Folder, |spec| spec.overwrite(true).upload(UploadMode::Manual)).await;
+    let objects = &site.objects;
+    let history = async |number: u64| {
+        let key = number.to_string();
+        for length in [10, 20] {
+            objects.put(&key, content(&key, length)).await.unwrap();
+            assert_eq!(objects.get(&key).await.unwrap(), Some(content(&key, length)));
+        }
+        assert_eq!(objects.delete(&key).await.unwrap(), Deletion::Done);
+        assert_eq!(objects.get(&key).await.unwrap(), None);
+    };
+    let calls = |method: &str| site.client.stats().control_calls.get(method).copied().unwrap_or(0);
+    history(TASKS).await;
+    assert_eq!([calls("OpenObjects"), calls("PublishObjects")], [0, 0]);
+    join_all((0..TASKS).map(history)).await;
+    assert!(calls("OpenObjects") > 0 && calls("OpenObject") < 2 * TASKS, "{:?}", site.client.stats().control_calls);
+}
+
+#[tokio::test]
+async fn a_stuck_check_or_a_short_timeout_fails_no_other_call_of_its_batch() {
+    let rig = Rig::shared().await;
+    let site = rig.site_with(Backend::S3, |spec| spec.upload(UploadMode::Manual)).await;
+    let hasty = site.objects.with_options(ObjectOptions::new().timeout(Duration::from_millis(20)));
+    // Fewer keys than a listing needs, so that each gets a HEAD.
+    let keys = ["a", "b", "c", "d", "e", "f"];
+    let _stuck = site.store.trap(Step::Look, "stuck");
+    let (stored, _) = join(join_all(keys.map(|key| site.objects.put(key, key))), hasty.put("stuck", "bytes")).await;
+    assert!(stored.iter().all(Result::is_ok), "{stored:?}");
+    let (deleted, _) = join(join_all(keys.map(|key| site.objects.delete(key))), hasty.delete("stuck")).await;
+    assert!(deleted.iter().all(|it| matches!(it, Ok(Deletion::Done))), "{deleted:?}");
 }
 
 #[tokio::test]

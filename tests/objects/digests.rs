@@ -42,16 +42,15 @@ async fn digests_and_attempts_stay_with_their_bytes() {
 
 async fn every_put_keeps_its_digests_until_an_overwrite(rig: &Rig) {
     let site = rig.site_with(Backend::Folder, |spec| spec.overwrite(true)).await;
-    let batched = site.objects.batched();
-    let puts = (0..3).map(|number| batched.put_with(format!("{number}"), "small", digests(number)));
+    let puts = (0..6).map(|number| site.objects.put_with(format!("{number}"), "small", digests(number)));
     let mut stats = try_join_all(puts).await.unwrap();
     let mut file = tempfile::tempfile().unwrap();
     file.write_all(b"a file").unwrap();
-    let mut writer = site.objects.create("3").await.unwrap();
+    let mut writer = site.objects.create("6").await.unwrap();
     writer.write_file(&file, 2..6).await.unwrap();
     assert_fails!(writer.write_file(&file, 0..1).await, ObjectError::InvalidPage { .. });
-    stats.push(writer.finish_with(digests(3)).await.unwrap());
-    assert_eq!(site.objects.get("3").await.unwrap().unwrap(), "file");
+    stats.push(writer.finish_with(digests(6)).await.unwrap());
+    assert_eq!(site.objects.get("6").await.unwrap().unwrap(), "file");
     for (number, stat) in (0..).zip(stats) {
         let key = stat.key.to_string();
         let opened = site.objects.open(&key).await.unwrap().unwrap().stat().clone();

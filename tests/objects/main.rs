@@ -25,6 +25,7 @@ mod queued_reads;
 mod reads;
 mod rig;
 mod site;
+mod small;
 mod space;
 mod staging;
 mod store;

@@ -49,6 +49,11 @@ use tokio::{io::AsyncRead, task::JoinError, time::Instant};
 /// # }
 /// ```
 ///
+/// # Concurrent calls
+///
+/// The calls of a handle and its clones share requests and log entries, up to 48 at a time, whatever their options. A
+/// lone call waits for no other.
+///
 /// # Timeouts
 ///
 /// [`Options::timeout`](crate::Options::timeout) limits each step without progress, so a transfer may take any time.
@@ -62,8 +67,6 @@ pub struct Objects {
     pub(super) shared: Arc<Shared>,
     pub(super) namespace: Arc<ObjectNamespace>,
     pub(super) options: Arc<ObjectOptions>,
-    /// Set if concurrent calls share requests.
-    pub(super) batches: Option<Arc<Batches>>,
     /// Whether keys may end with a slash.
     pub(super) has_folders: bool,
 }
@@ -78,12 +81,14 @@ pub(super) struct ObjectNamespace {
     pub(super) outage: Outage,
     pub(super) recent_reads: RecentReads,
     queues: Arc<Queues>,
+    batches: Arc<Batches>,
 }
 
 impl Objects {
     pub(super) fn new(shared: Arc<Shared>, info: NamespaceInfo, policy: ObjectPolicy, overwrites: bool) -> Self {
         let namespace = Arc::new(ObjectNamespace {
             queues: shared.objects.queues(info.id, shared.session.options.attempt_timeout),
+            batches: Arc::new(Batches::new(shared.runtime.clone())),
             info,
             policy,
             overwrites,
@@ -91,7 +96,7 @@ impl Objects {
             outage: Outage::default(),
             recent_reads: RecentReads::default(),
         });
-        Self { shared, namespace, options: Arc::default(), batches: None, has_folders: false }
+        Self { shared, namespace, options: Arc::default(), has_folders: false }
     }
 
     /// The settings that this namespace has in common with one of durable values.
@@ -201,7 +206,17 @@ impl Objects {
     /// [`ObjectError::Origin`] if the origin cannot be queried; [`ObjectError::Expired`] if the object's bytes are gone.
     pub async fn open(&self, key: impl AsRef<[u8]>) -> Result<Option<Object>, ObjectError> {
         let key = self.key(key);
-        self.call("open_object", async { self.open_key(&key?).await }).await
+        self.call("open_object", async { self.open_key(&key?, Query::Stat).await }).await
+    }
+
+    /// Like [`open`](Self::open), for a caller that reads at once. The reads of an object of up to 64 KiB then need no
+    /// further call to a meta node, and so may still succeed after a delete that follows the open.
+    ///
+    /// # Errors
+    /// As for [`open`](Self::open).
+    pub async fn open_to_read(&self, key: impl AsRef<[u8]>) -> Result<Option<Object>, ObjectError> {
+        let key = self.key(key);
+        self.call("open_object", async { self.open_key(&key?, Query::Read).await }).await
     }
 
     /// Reads a whole object; `None` if it does not exist. Starts over if the object is replaced meanwhile.
@@ -304,15 +319,21 @@ impl Objects {
     }
 
     pub(super) async fn get_once(&self, key: &ObjectKey) -> Result<Option<Bytes>, ObjectError> {
-        let Some(object) = self.open_key(key).await? else { return Ok(None) };
+        let Some(object) = self.open_key(key, Query::Read).await? else { return Ok(None) };
         // The shard has just confirmed the version, and its pages never change.
         object.collect(0..u64::MAX, Access::Leased).await.map(Some)
     }
 
-    pub(super) async fn open_key(&self, key: &ObjectKey) -> Result<Option<Object>, ObjectError> {
+    pub(super) async fn open_key(&self, key: &ObjectKey, query: Query) -> Result<Option<Object>, ObjectError> {
         let limit = self.limit()?;
-        let (Some(stat), mark) = self.find(key, limit).await? else { return Ok(None) };
-        Ok(Some(Object::new(PageReader::open(self, stat, mark, limit).await?)))
+        // The shard loads the pages that it locates, which a single read does not repay.
+        let query = if self.options.read_once { Query::Stat } else { query };
+        let mut lookup = self.shards().query(key, query, limit.step()).await?;
+        let only_page = lookup.page.take();
+        let (Some(stat), mark) = self.complete(key, lookup, limit).await? else { return Ok(None) };
+        let mut reader = PageReader::open(self, stat, mark, limit).await?;
+        reader.only_page = only_page;
+        Ok(Some(Object::new(reader)))
     }
 
     /// Queries the shard, and the origin if the shard has neither a manifest nor a tombstone. Also returns the shard's
@@ -323,7 +344,18 @@ impl Objects {
         key: &ObjectKey,
         limit: TimeLimit,
     ) -> Result<(Option<ObjectStat>, Option<v1::MissMark>), ObjectError> {
-        let Lookup { record, mark, .. } = self.shards().stat(key, limit.step()).await?;
+        self.complete(key, self.shards().stat(key, limit.step()).await?, limit).await
+    }
+
+    /// Adds what the origin knows to the shard's reply.
+    #[boxed]
+    async fn complete(
+        &self,
+        key: &ObjectKey,
+        lookup: Lookup,
+        limit: TimeLimit,
+    ) -> Result<(Option<ObjectStat>, Option<v1::MissMark>), ObjectError> {
+        let Lookup { record, mark, .. } = lookup;
         let stat = match record {
             Some(Record::Object(stat)) if stat.state == Some(UploadState::Uploaded) && !stat.cached => {
                 Some(Box::pin(self.origin().revalidate(stat, mark, limit.step())).await?)
@@ -373,7 +405,7 @@ impl Objects {
         Shards {
             session: Arc::clone(&self.shared.session),
             namespace: self.info().id,
-            batches: self.batches.clone(),
+            batches: Arc::clone(&self.namespace.batches),
             queues: Arc::clone(&self.namespace.queues),
         }
     }
@@ -405,6 +437,7 @@ mod tests {
         send(client.check_origin(&"folder://a".parse().unwrap(), true));
         send((objects.put("a", "b"), objects.put_reader("a", &b"b"[..]), objects.put_file("a", file, 0..1)));
         send((objects.create("a"), objects.open("a"), objects.get("a"), objects.stat("a"), objects.delete("a")));
+        send(objects.open_to_read("a"));
         send((objects.list("", None, 1), objects.persist(&[], Duration::ZERO)));
         send((objects.list_folder("", None, 1), objects.delete_prefix("a")));
         send((object.read(0..1), object.read_into(0, &mut []), object.stream(0..1)));

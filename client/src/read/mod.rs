@@ -23,5 +23,5 @@ mod steps;
 pub(crate) mod streamed;
 mod value_pools;
 
-pub(crate) use journal::locate::Located;
+pub(crate) use journal::locate::{Located, decode as decode_located};
 pub(crate) use reader::{Access, PageBytes, PageGet, Reader};

@@ -65,6 +65,8 @@ pub(crate) struct PageGet {
     pub(crate) range: Option<Range<u64>>,
     /// The page's holders, if a scan has located them already.
     pub(crate) located: Option<Located>,
+    /// The page's descriptor, if the object's stat has brought it.
+    pub(crate) resident: Option<Arc<ValueLocation>>,
     /// Whether the get waits for a holder to return. Otherwise it tries each copy once.
     pub(crate) waits_for_holders: bool,
 }
@@ -162,9 +164,11 @@ impl Reader {
         into: &mut Option<Buffer>,
         deadline: &Deadline,
     ) -> Result<Option<PageBytes>, GetError> {
-        let PageGet { namespace, key, access, range, located, waits_for_holders } = page;
+        let PageGet { namespace, key, access, range, located, resident, waits_for_holders } = page;
         let mut gets = [PendingGet::new(key, into.take().map(Scatter::from))];
-        if access == Access::Leased {
+        if let Some(found) = resident.filter(|found| self.is_valid(found)) {
+            gets[0].state = State::Found { found, tried: 0 };
+        } else if access == Access::Leased {
             self.apply_cache(namespace, &mut gets);
         }
         let mut offset = 0;
@@ -174,6 +178,9 @@ impl Reader {
             let start = range.as_ref().map_or(0, |range| range.start);
             self.journal.read_page(namespace, &mut gets[0], located, range, deadline).await;
             offset = if gets[0].is_done() { start } else { 0 };
+            if !matches!(gets[0].state, State::Done(Ok(Some(_)))) {
+                self.journal.holders.forget(namespace, gets[0].key.clone());
+            }
         }
         self.run(namespace, &mut gets, Source::Durable { waits_for_holders }, access == Access::Fresh, deadline).await;
         let [mut get] = gets;
@@ -193,6 +200,29 @@ impl Reader {
     ) -> Vec<Option<Located>> {
         let located = locate(&self.session.control, namespace, keys, deadline).await;
         located.into_iter().map(|it| it.ok().flatten().filter(|it| !it.pages.is_empty())).collect()
+    }
+
+    /// The holders of the page `key`, for a range of it. Unless they are known, locates the pages `around` it, which
+    /// include it.
+    pub(crate) async fn holders_of(
+        &self,
+        namespace: NamespaceId,
+        key: Key,
+        around: impl Iterator<Item = Key> + Send,
+        deadline: Instant,
+    ) -> Option<Located> {
+        let holders = &self.journal.holders;
+        if let Some(known) = holders.get(namespace, key.clone()) {
+            return Some(known);
+        }
+        let keys: Vec<Key> = around.collect();
+        let located = self.locate_pages(namespace, &keys, deadline).await;
+        for (key, located) in keys.into_iter().zip(located) {
+            if let Some(located) = located {
+                holders.insert(namespace, key, located);
+            }
+        }
+        holders.get(namespace, key)
     }
 
     /// Reads pinned values, which must not be resolved again. One result per key, in order.
@@ -319,6 +349,10 @@ impl Reader {
             }
         }
         self.session.counters.cache_hits.add(hits);
+    }
+
+    fn is_valid(&self, found: &ValueLocation) -> bool {
+        found.is_valid(self.session.options.clock.boot(), self.session.control.view().read().revocation_epoch())
     }
 
     fn is_durable(&self, namespace: NamespaceId) -> bool {

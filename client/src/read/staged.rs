@@ -34,6 +34,8 @@ const RELEASE_DELAY: Duration = Duration::from_millis(50);
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a node's pages are streamed after this host could not even start a read, as at its limit of locked memory.
 const LOCAL_FAULT_PAUSE: Duration = Duration::from_secs(30);
+/// A path is fast from about 500 MB/s on.
+const STRIPED_PER_MIB_MAX: Duration = Duration::from_millis(2);
 
 #[derive(Debug)]
 pub(crate) struct StagedReader {
@@ -46,6 +48,8 @@ pub(crate) struct StagedReader {
     /// The tickets to release. A node has an entry while a task waits to send them.
     finished: Mutex<BTreeMap<NodeId, Vec<u64>>>,
     local_faults: Mutex<BTreeMap<NodeId, Instant>>,
+    /// Counts the requests on each rail that has been fast. A node takes the count modulo its stripes.
+    striped_pages: Mutex<BTreeMap<(NodeId, u32), u32>>,
     pub(super) traffic: PageTraffic,
 }
 
@@ -156,6 +160,7 @@ impl StagedReader {
             values,
             finished: Mutex::default(),
             local_faults: Mutex::default(),
+            striped_pages: Mutex::default(),
             traffic: PageTraffic::default(),
         })
     }
@@ -198,13 +203,28 @@ impl StagedReader {
         // Several notices fit into the silence after which the read would move on to another node.
         let period = self.session.options.attempt_timeout.min(deadline.left() / 2) / 4;
         let notice_ms = u32::try_from(period.as_millis()).unwrap_or(u32::MAX);
+        let stripe = if by_rdma && range.is_none() { self.next_stripe(node, rail) } else { 0 };
         let received = partial.done as u64;
         // A value's timeout is hard, so it must not wait behind the pages of a checkpoint.
         let reader = if deadline.is_moving() { self.name } else { 0 };
         (
-            v1::ReadOptions { by_rdma, range, released, rail, notice_ms, received, reader },
+            v1::ReadOptions { by_rdma, range, released, rail, notice_ms, received, reader, stripe },
             self.session.options.clock.boot(),
         )
+    }
+
+    /// Deals pages over the stripes of a fast path, on which one connection is the limit. On a slow path, further
+    /// connections would only add to the losses.
+    fn next_stripe(&self, node: NodeId, rail: u32) -> u32 {
+        let pace = self.endpoints.flow(node, rail, Direction::Read).pace();
+        if pace.is_some_and(|pace| pace.per_mib <= STRIPED_PER_MIB_MAX) {
+            let mut pages = self.striped_pages.lock();
+            let pages = pages.entry((node, rail)).or_default();
+            *pages = pages.wrapping_add(1);
+            *pages
+        } else {
+            0
+        }
     }
 
     /// Records that a read has advanced, also for the reads that wait behind it.

@@ -79,29 +79,46 @@ class _Base(Handle[_native.Objects]):
     def _with(self, **options: Unpack[PutOptions]) -> _native.Objects:
         return self._native.with_options(Terms(**options))
 
+    def _reading(self, timeout: float | None, read_once: bool) -> _native.Objects:
+        if timeout is None and not read_once:
+            return self._native
+        return self._native.with_options(Terms(timeout=timeout, read_once=read_once))
+
     def _create(self, key: Key, options: PutOptions) -> Steps[Put]:
         with about(key):
             return Put((yield from step(self._with(**options).create(key))), key)
 
-    def _find(self, key: Key, timeout: float | None, read_once: bool = False) -> Steps[Opened | None]:
+    def _find(self, key: Key, timeout: float | None, read_once: bool, to_read: bool) -> Steps[Opened | None]:
+        """`to_read` means that the caller reads at once, so that the reads of a small object may rely on the open."""
         with about(key):
-            native = yield from step(self._native.with_options(Terms(timeout=timeout, read_once=read_once)).open(key))
+            native = yield from step(self._reading(timeout, read_once).open(key, to_read))
         return Opened(native, key) if native else None
+
+    def _fetch(self, key: Key, timeout: float | None, read_once: bool = False) -> Steps[bytes | Opened | None]:
+        """Like `_find`, but returns the bytes of a small object."""
+        with about(key):
+            found = yield from step(self._reading(timeout, read_once).fetch(key))
+        return Opened(found, key) if isinstance(found, _native.Reader) else found
 
     def _read(self, key: Key, timeout: float | None, read: Callable[[Opened], Steps[T]]) -> Steps[T | None]:
         """Opens and reads an object. Starts over if it changes meanwhile."""
         for _ in range(_OVERWRITES_PER_READ if self.overwrite else 1):
             with suppress(ConflictError):
-                opened = yield from self._find(key, timeout)
+                opened = yield from self._find(key, timeout, read_once=False, to_read=True)
                 return (yield from read(opened)) if opened else None
-        opened = yield from self._find(key, timeout)
+        opened = yield from self._find(key, timeout, read_once=False, to_read=True)
         return (yield from read(opened)) if opened else None
 
     def _open(self, key: Key, timeout: float | None, read_once: bool = False) -> Steps[Opened]:
-        if opened := (yield from self._find(key, timeout, read_once)):
+        if opened := (yield from self._find(key, timeout, read_once, to_read=False)):
             return opened
-        with about(key):
-            raise ObjectNotFoundError("there is no such object")
+        raise not_found(key)
+
+
+def not_found(key: Key) -> ObjectNotFoundError:
+    error = ObjectNotFoundError("there is no such object")
+    error.key = key
+    return error
 
 
 def put(self: _Base, key: Key, data: Data | _Readable, **options: Unpack[PutOptions]) -> Steps[ObjectStat]:
@@ -186,6 +203,10 @@ def get(
 
     As in a slice, the byte at `end` is left out. A negative or reversed range raises `InvalidArgumentError`.
     """
+    if end is None and operator.index(start) == 0:
+        with suppress(ConflictError):
+            found = yield from self._fetch(key, timeout)
+            return (yield from found.read(range(found.stat.size))) if isinstance(found, Opened) else found
     return (yield from self._read(key, timeout, lambda opened: opened.read(opened.clip(start, end))))
 
 

@@ -8,6 +8,7 @@ import io
 import operator
 import os
 from collections.abc import Iterator
+from functools import cached_property
 from typing import Any, Self
 
 from .. import _native
@@ -30,14 +31,17 @@ class Opened:
     def __init__(self, native: _native.Reader, key: Key) -> None:
         self._native = native
         self._key = key
-        self.stat = ObjectStat(**native.stat())
+
+    @cached_property
+    def stat(self) -> ObjectStat:
+        return ObjectStat(**self._native.stat())
 
     def clip(self, start: int, end: int | None) -> range:
         """Returns the part of a caller's range that the object has."""
         if operator.index(start) < 0 or (end is not None and operator.index(end) < start):
             with about(self._key):
                 raise InvalidArgumentError(f"a range needs 0 <= start <= end, found start {start} and end {end}")
-        return range(self.stat.size)[start:end]
+        return range(self._native.size())[start:end]
 
     def chunks(self, span: range) -> Iterator[range]:
         """Cuts `span` between pages, so that no page is fetched twice."""

@@ -5,7 +5,7 @@ import os
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import wraps
 from typing import Any, Generic, Literal, NamedTuple, Self, TypeAlias, TypeVar
@@ -127,11 +127,9 @@ class Entry:
     def with_origin(self) -> Self:
         return replace(self, cluster_only=False)
 
-    @contextmanager
-    def errors(self) -> Iterator[None]:
+    def errors(self) -> AbstractContextManager[None]:
         """Raises `OSError`s where callers of a file system expect them. An outage never looks like a missing file."""
-        with _translated(self.settings, self.path):
-            yield
+        return _translated(self.settings, self.path)
 
     def missing(self) -> FileNotFoundError:
         return FileNotFoundError(errno.ENOENT, "no such object", self.path)
@@ -197,11 +195,28 @@ class Entry:
 
     @_following_name
     def open(self) -> Steps[Opened]:
+        self.check_key()
+        with self.errors():
+            return (yield from self.objects._open(self.key, None, self._is_read_once))
+
+    @_following_name
+    def fetch(self) -> Steps[bytes | Opened]:
+        """Like `open`, but returns the bytes of a small object."""
+        self.check_key()
+        with self.errors():
+            found = yield from self.objects._fetch(self.key, None, self._is_read_once)
+            if found is None:
+                raise handles.not_found(self.key)
+        return found
+
+    def check_key(self) -> None:
         if not self.key:
             raise IsADirectoryError(errno.EISDIR, "a namespace is a folder", self.path)
+
+    @property
+    def _is_read_once(self) -> bool:
         # A load reads many short ranges of this file, which should evict nothing from the data nodes' memory.
-        with self.errors():
-            return (yield from self.objects._open(self.key, None, read_once=self.key.endswith(".distcp")))
+        return self.key.endswith(".distcp")
 
     def open_unless_folder(self) -> Steps[Opened | None]:
         """Returns `None` for a folder, which fsspec passes to a transfer like any file."""

@@ -20,15 +20,15 @@ class QuarryFileSystem(Listings, Reads, Files, Writes, Moves, Deletes):
     and `rm`. They raise `FileNotFoundError`, `FileExistsError` and `PermissionError` as a file system does.
 
     Options:
-        cluster, credentials, timeout, window_bytes, provider, fabric_bind, congestion_control, host, zone: as in
-            `connect`.
+        cluster, credentials, timeout, window_bytes, provider, fabric_bind, congestion_control, host, zone, placement:
+            as in `connect`.
         copies, upload, ttl, wait_for_origin, content_type, metadata: as in `Objects.put`. `open`, `pipe`, `put` and
             `copy` also take them.
         cluster_only: ignores the objects that only the origin has, so that listings work while it is down.
         replace_checkpoints: lets any save of torch replace a complete checkpoint, as torchtitan's `load_step` does.
         prune_timeout: the seconds that `rm` waits for the uploads that replace its targets in the origin. By default
             3600 for a step with `.metadata`, and else 600. After that, the targets stay.
-        batch_size: the transfers that one call runs at once.
+        batch_size: the transfers that one call runs at once. By default 16, and 128 small objects of `cat` or `pipe`.
         caller: "torch" or "torchtitan" treats every call as part of that library's saves and loads, and "other" none.
             The default, "detect", looks for their modules on the call stack.
     """

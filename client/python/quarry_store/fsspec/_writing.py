@@ -37,17 +37,12 @@ APPEND_BYTES_MAX = 64 << 20
 _logger = logging.getLogger("quarry_store")
 
 
-def _check_key(entry: Entry) -> None:
-    if not entry.key:
-        raise IsADirectoryError(errno.EISDIR, "a namespace is a folder", entry.path)
-
-
 def _prepare(entry: Entry, options: PutOptions, order: Order) -> Steps[PutOptions]:
     """Returns the options for the put of a file.
 
     For a file of a checkpoint, it first refuses a folder that is complete, and deletes the leftover of a failed copy.
     """
-    _check_key(entry)
+    entry.check_key()
     if order == "any" and (is_shard(entry.name) or entry.name == METADATA):
         return (yield from _copies.prepare(entry, options))
     return (yield from _checkpoints.prepare(entry, options))
@@ -154,7 +149,7 @@ def _create(entry: Entry, options: PutOptions) -> Steps[Put]:
 
 def read_for_append(entry: Entry, options: PutOptions) -> Steps[tuple[bytes, PutOptions]]:
     """Returns the object's bytes, and the options of a put that replaces exactly those."""
-    _check_key(entry)
+    entry.check_key()
     if not entry.objects.overwrite:
         raise NotImplementedError(f"appending replaces the object, so {entry.objects.name} needs the option overwrite")
     # Even with `cluster_only`, since the put would replace what only the origin has.

@@ -22,6 +22,8 @@ use std::{
 
 /// Entries per page of a listing.
 pub(super) const LIST_LIMIT: usize = 1000;
+/// An object of up to this length is read by the call that opens it.
+const FETCHED_BYTES_MAX: u64 = 64 << 10;
 
 #[pyclass(frozen, module = "quarry_store._native")]
 pub(crate) struct Objects {
@@ -90,10 +92,30 @@ impl Objects {
         Call::new(None, async move { Ok(Writer::new(objects.create(key).await?)) }.boxed())
     }
 
-    fn open(&self, key: &Bound<'_, PyAny>) -> PyResult<Call> {
+    /// `to_read` means that the caller reads at once.
+    fn open(&self, key: &Bound<'_, PyAny>, to_read: bool) -> PyResult<Call> {
         let (objects, key) = self.with_key(key)?;
         let connection = self.connection.get()?.clone();
-        Call::new(None, async move { Ok(objects.open(key).await?.map(|it| Reader::new(it, connection))) }.boxed())
+        let open = async move {
+            let object = if to_read { objects.open_to_read(key).await } else { objects.open(key).await };
+            Ok(object?.map(|it| Reader::new(it, connection)))
+        };
+        Call::new(None, open.boxed())
+    }
+
+    /// Like `open`, but returns the bytes of a small object, which spares Python a second call.
+    fn fetch(&self, key: &Bound<'_, PyAny>) -> PyResult<Call> {
+        let (objects, key) = self.with_key(key)?;
+        let connection = self.connection.get()?.clone();
+        let fetch = async move {
+            Ok(match objects.open_to_read(key).await? {
+                Some(object) if object.stat().length <= FETCHED_BYTES_MAX => {
+                    Some(Fetched::Small(Contents(object.read(0..u64::MAX).await?)))
+                }
+                opened => opened.map(|object| Fetched::Large(Reader::new(object, connection))),
+            })
+        };
+        Call::new(None, fetch.boxed())
     }
 
     fn stat(&self, key: &Bound<'_, PyAny>) -> PyResult<Call> {
@@ -211,6 +233,12 @@ pub(super) fn object_key(key: &Bound<'_, PyAny>) -> PyResult<ObjectKey> {
 /// The client validates these keys, so that an invalid one fails alone.
 fn key_bytes(keys: &[Bound<'_, PyAny>]) -> PyResult<Vec<Vec<u8>>> {
     keys.iter().map(|key| with_key_bytes(key, <[u8]>::to_vec)).collect()
+}
+
+#[derive(IntoPyObject)]
+enum Fetched {
+    Small(Contents),
+    Large(Reader),
 }
 
 /// An object's contents, which Python receives as `bytes`.

@@ -40,6 +40,10 @@ impl Reader {
         self.object.inherited().stat().clone().into()
     }
 
+    fn size(&self) -> u64 {
+        self.object.inherited().stat().length
+    }
+
     fn read_into(&self, start: u64, buffer: &Bound<'_, PyAny>, length: usize) -> PyResult<Call> {
         self.fill(start, Exported::writable(buffer)?.truncated(length))
     }

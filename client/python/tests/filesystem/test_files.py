@@ -218,6 +218,19 @@ def test_files_and_ranges_return_the_written_bytes(fs: AbstractFileSystem, once:
             assert buffer[:length] == expected.read()
 
 
+def test_cat_returns_small_large_and_missing_objects_in_one_call(fs: AbstractFileSystem, once: Objects) -> None:
+    small = {f"{once.name}/{length}": random.randbytes(length) for length in [*range(150), 64 << 10]}
+    large = {f"{once.name}/{length}": random.randbytes(length) for length in ((64 << 10) + 1, PAGE_BYTES + 1)}
+    fs.pipe(small)
+    fs.pipe(large)
+    missing = f"{once.name}/missing"
+    found = fs.cat([*small, missing, *large], on_error="return")
+    assert isinstance(found.pop(missing), FileNotFoundError)
+    assert found == small | large
+    assert fs.cat([*large], batch_size=1) == large
+    assert fs.cat([*large], start=1, end=3) == {path: data[1:3] for path, data in large.items()}
+
+
 def test_a_plan_serves_each_range_once_and_merges_neighbours() -> None:
     assert _ranges.plan([range(n, n + 100) for n in range(0, 100_000, 200)]) == [(range(99_900), [*range(500)])]
     choose = random.Random(0).randrange

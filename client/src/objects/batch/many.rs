@@ -1,9 +1,10 @@
-//! The calls on many objects. Each runs the single call for all items, on a handle that shares requests.
+//! The calls on many objects. Each runs the single call for all items, enough of them at once to fill batches.
 
 use crate::{
     objects::{
         Objects,
         error::ObjectError,
+        requests::shards::Query,
         types::{Deletion, ObjectStat},
     },
     read::Access,
@@ -27,14 +28,11 @@ const QUICK: Duration = Duration::from_millis(500);
 const TRANSFER_BYTES: u32 = 64 << 20;
 
 impl Objects {
-    /// Returns a handle whose concurrent calls share requests and log entries, up to 48 at a time. Each step of a call
-    /// waits a few milliseconds for others, and then for the slowest in its batch. The results are the same.
-    ///
-    /// Clones and [`with_options`](Self::with_options) share the batches. [`put_many`](Self::put_many) and its siblings
-    /// use such a handle; use one yourself if the objects have different options, or do not fit in memory together.
+    /// Returns a clone.
+    #[deprecated(since = "0.5.0", note = "the concurrent calls of every handle share requests")]
     #[must_use]
     pub fn batched(&self) -> Self {
-        Self { batches: Some(self.batches.clone().unwrap_or_default()), ..self.clone() }
+        self.clone()
     }
 
     /// Runs [`put`](Self::put) for each key and its bytes, in batches. Returns one result per item, in order.
@@ -42,11 +40,10 @@ impl Objects {
         &self,
         items: impl IntoIterator<Item = (K, B)>,
     ) -> Vec<Result<ObjectStat, ObjectError>> {
-        let objects = &self.batched();
         let budget = &Semaphore::new(TRANSFER_BYTES as usize);
         let put = |(key, bytes): (Vec<u8>, Bytes)| async move {
             let _permit = admit(budget, bytes.len() as u64).await;
-            objects.put(key, bytes).await
+            self.put(key, bytes).await
         };
         let items = items.into_iter().map(|(key, bytes)| (key.as_ref().to_vec(), bytes.into())).collect();
         each(items, TRANSFERS_AT_ONCE, put).await
@@ -57,15 +54,14 @@ impl Objects {
         &self,
         keys: impl IntoIterator<Item = impl AsRef<[u8]>>,
     ) -> Vec<Result<Option<Bytes>, ObjectError>> {
-        let objects = &self.batched();
         let budget = &Semaphore::new(TRANSFER_BYTES as usize);
         let get = |key: Vec<u8>| {
-            objects.call("get_object", async move {
-                let key = objects.key(key)?;
-                let Some(object) = objects.open_key(&key).await? else { return Ok(None) };
+            self.call("get_object", async move {
+                let key = self.key(key)?;
+                let Some(object) = self.open_key(&key, Query::Read).await? else { return Ok(None) };
                 let _permit = admit(budget, object.stat().length).await;
                 match object.collect(0..u64::MAX, Access::Leased).await {
-                    Err(ObjectError::Changed { .. } | ObjectError::Deleted { .. }) => objects.get_latest(&key).await,
+                    Err(ObjectError::Changed { .. } | ObjectError::Deleted { .. }) => self.get_latest(&key).await,
                     result => result.map(Some),
                 }
             })
@@ -78,8 +74,7 @@ impl Objects {
         &self,
         keys: impl IntoIterator<Item = impl AsRef<[u8]>>,
     ) -> Vec<Result<Option<ObjectStat>, ObjectError>> {
-        let objects = self.batched();
-        each(owned(keys), TRANSFERS_AT_ONCE, |key| objects.stat(key)).await
+        each(owned(keys), TRANSFERS_AT_ONCE, |key| self.stat(key)).await
     }
 
     /// Runs [`delete`](Self::delete) for each key, in batches. Returns one result per key, in order.
@@ -87,8 +82,7 @@ impl Objects {
         &self,
         keys: impl IntoIterator<Item = impl AsRef<[u8]>>,
     ) -> Vec<Result<Deletion, ObjectError>> {
-        let objects = self.batched();
-        each(owned(keys), DELETES_AT_ONCE, |key| objects.delete(key)).await
+        each(owned(keys), DELETES_AT_ONCE, |key| self.delete(key)).await
     }
 }
 

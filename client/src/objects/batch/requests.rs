@@ -1,11 +1,9 @@
-//! The requests that calls can share. Each method returns `None` or `false` if its caller must send its own.
+//! The requests that calls can share. A caller sends its own if few are in flight, or if its batch has failed.
 //!
-//! All but a delete may be repeated, so they get half of the time and leave the rest to a single request.
-//!
-//! That is so if the handle does not batch (`batches` is `None`), if no other call has joined the batch, or if the
-//! batch has failed.
+//! All but a delete may be repeated, so they get half of the time and leave the rest to a single request. A batch ends at
+//! its earliest deadline, so deletes share one only if they have about the same time.
 
-use super::batcher::Batcher;
+use super::batcher::{Batcher, Turn};
 use crate::{
     boxed,
     error::CallError,
@@ -16,9 +14,10 @@ use crate::{
 };
 use bytes::Bytes;
 use quarry_proto::{rpc, v1};
-use quarry_wire::{ids::ShardId, key::Key, object::ObjectKey, version::Version};
-use std::sync::Arc;
-use tokio::time::Instant;
+use quarry_wire::{ids::ShardId, key::Key, object::ObjectKey, units::millis, version::Version};
+use std::{sync::Arc, time::Duration};
+use tokio::{runtime::Handle, time::Instant};
+use tokio_util::task::TaskTracker;
 
 /// A longer page is written alone, which saves it a copy.
 pub(crate) const PAGE_BYTES_MAX: usize = 64 << 10;
@@ -27,14 +26,30 @@ pub(crate) const PAGE_BYTES_MAX: usize = 64 << 10;
 type Deleted = Result<Option<Version>, CallError>;
 
 /// The open batches of a handle and its clones.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Batches {
-    opens: Batcher<ShardId, v1::OpenObjectRequest, Option<v1::OpenObjectReply>>,
+    /// Runs the batches. The runtime of a caller may stop while other callers wait.
+    runtime: Handle,
+    opens: Batcher<ShardId, v1::OpenObjectRequest, v1::OpenObjectReply>,
     /// By shard, slot size and copies.
-    pages: Batcher<(ShardId, u32, u8), (Key, Bytes), bool>,
-    publishes: Batcher<ShardId, v1::PublishObjectRequest, Option<v1::PublishObjectReply>>,
-    stats: Batcher<ShardId, ObjectKey, Lookup>,
-    deletes: Batcher<ShardId, ObjectKey, Deleted>,
+    pages: Batcher<(ShardId, u32, u8), (Key, Bytes), ()>,
+    publishes: Batcher<ShardId, v1::PublishObjectRequest, v1::PublishObjectReply>,
+    stats: Batcher<(ShardId, Query), ObjectKey, Lookup>,
+    /// By shard and [`time_class`].
+    deletes: Batcher<(ShardId, u64), ObjectKey, Deleted>,
+}
+
+impl Batches {
+    pub(crate) fn new(runtime: Handle) -> Self {
+        Self {
+            runtime,
+            opens: Batcher::default(),
+            pages: Batcher::default(),
+            publishes: Batcher::default(),
+            stats: Batcher::default(),
+            deletes: Batcher::default(),
+        }
+    }
 }
 
 impl Shards {
@@ -44,8 +59,7 @@ impl Shards {
         shard: ShardId,
         make: impl FnOnce(v1::RequestId) -> v1::OpenObjectRequest,
         deadline: Instant,
-    ) -> Option<v1::OpenObjectReply> {
-        let batcher = &self.batches.as_ref()?.opens;
+    ) -> Turn<v1::OpenObjectReply> {
         let this = self.clone();
         let send = move |items: Vec<v1::OpenObjectRequest>, deadline| async move {
             let make = |first: v1::RequestId| {
@@ -59,27 +73,27 @@ impl Shards {
             let replies = call.await.ok().map(|reply| reply.items).filter(|replies| replies.len() == items.len());
             replies.into_iter().flatten().map(|item| item.reply).collect()
         };
-        let request = (make(v1::RequestId::default()), halfway(deadline));
-        let reply = batcher.submit(&self.session.tasks, shard, request, send).await??;
-        self.control().record_reply(shard.0, reply.applied_ms, None);
-        Some(reply)
+        let request = || make(v1::RequestId::default());
+        self.batches.opens.submit(self.tasks(), shard, halfway(deadline), request, send).await
     }
 
-    /// Stores the only or last page of an object.
-    #[boxed]
+    /// Stores the only or last page of an object. `copy` makes the payload that a batch takes.
     pub(crate) async fn store_in_batch(
         &self,
         shared: &Shared,
         copies: u8,
-        page: (Key, Bytes),
+        (key, length): (Key, usize),
+        copy: impl FnOnce() -> Bytes + Send,
         deadline: Instant,
-    ) -> bool {
-        let Some(batches) = &self.batches else { return false };
+    ) -> Turn<()> {
         let writer = Arc::clone(&shared.writer);
         let namespace = self.namespace;
-        let pool = (page.0.shard(namespace, self.control().shards()), slot_bytes(page.1.len()), copies);
-        let send = move |pages, deadline| async move { writer.put_pages(namespace, copies, pages, deadline).await };
-        batches.pages.submit(&self.session.tasks, pool, (page, halfway(deadline)), send).await.unwrap_or(false)
+        let pool = (key.shard(namespace, self.control().shards()), slot_bytes(length), copies);
+        let send = move |pages, deadline| async move {
+            let created = writer.put_pages(namespace, copies, pages, deadline).await;
+            created.into_iter().map(|is_created| is_created.then_some(())).collect()
+        };
+        self.batches.pages.submit(self.tasks(), pool, halfway(deadline), || (key, copy()), send).await
     }
 
     #[boxed]
@@ -88,8 +102,7 @@ impl Shards {
         shard: ShardId,
         request: &v1::PublishObjectRequest,
         deadline: Instant,
-    ) -> Option<v1::PublishObjectReply> {
-        let batcher = &self.batches.as_ref()?.publishes;
+    ) -> Turn<v1::PublishObjectReply> {
         let this = self.clone();
         let send = move |items, deadline| async move {
             let request = v1::PublishObjectsRequest { items };
@@ -97,41 +110,62 @@ impl Shards {
             let replies = reply.ok().map(|reply| reply.items).filter(|replies| replies.len() == request.items.len());
             replies.into_iter().flatten().map(|item| item.reply).collect()
         };
-        batcher.submit(&self.session.tasks, shard, (request.clone(), halfway(deadline)), send).await?
+        self.batches.publishes.submit(self.tasks(), shard, halfway(deadline), || request.clone(), send).await
     }
 
     /// The batch leaves after this call has begun, so its result is as fresh as that of a single stat.
     #[boxed]
-    pub(crate) async fn stat_in_batch(&self, key: &ObjectKey, deadline: Instant) -> Option<Lookup> {
-        let batcher = &self.batches.as_ref()?.stats;
+    pub(crate) async fn stat_in_batch(&self, key: &ObjectKey, query: Query, deadline: Instant) -> Turn<Lookup> {
         let this = self.clone();
         let shard = self.shard_of(key);
         let send = move |keys: Vec<ObjectKey>, deadline| async move {
             let keys: Vec<&ObjectKey> = keys.iter().collect();
-            this.look_up(shard, &keys, Query::Stat, deadline).await.unwrap_or_default()
+            this.look_up(shard, &keys, query, deadline).await.into_iter().flatten().map(Some).collect()
         };
-        batcher.submit(&self.session.tasks, shard, (key.clone(), halfway(deadline)), send).await
+        self.batches.stats.submit(self.tasks(), (shard, query), halfway(deadline), || key.clone(), send).await
     }
 
     #[boxed]
-    pub(crate) async fn delete_in_batch(&self, key: &ObjectKey, deadline: Instant) -> Option<Deleted> {
-        let batcher = &self.batches.as_ref()?.deletes;
+    pub(crate) async fn delete_in_batch(&self, key: &ObjectKey, deadline: Instant) -> Turn<Deleted> {
         let this = self.clone();
         let shard = self.shard_of(key);
         let send = move |keys: Vec<ObjectKey>, deadline| async move {
             let keys: Vec<&ObjectKey> = keys.iter().collect();
             match this.delete_keys(shard, &keys, deadline).await {
-                Ok(versions) => versions.into_iter().map(Ok).collect(),
+                Ok(versions) => versions.into_iter().map(|version| Some(Ok(version))).collect(),
                 // Nothing was deleted, and the cause may be one key.
                 Err(CallError::Refused(_)) => Vec::new(),
-                Err(error) => vec![Err(error); keys.len()],
+                Err(error) => vec![Some(Err(error)); keys.len()],
             }
         };
-        batcher.submit(&self.session.tasks, shard, (key.clone(), deadline), send).await
+        let class = time_class(deadline.saturating_duration_since(Instant::now()));
+        self.batches.deletes.submit(self.tasks(), (shard, class), deadline, || key.clone(), send).await
     }
+
+    fn tasks(&self) -> (&TaskTracker, &Handle) {
+        (&self.session.tasks, &self.batches.runtime)
+    }
+}
+
+/// Rounds down to four significant bits of milliseconds. The times of one class differ by less than an eighth.
+fn time_class(left: Duration) -> u64 {
+    let left = millis(left);
+    let shift = left.checked_ilog2().unwrap_or(0).saturating_sub(3);
+    left >> shift << shift
 }
 
 fn halfway(deadline: Instant) -> Instant {
     let now = Instant::now();
     now + deadline.saturating_duration_since(now) / 2
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_delete_shares_its_deadline_only_with_similar_ones() {
+        let classes = [0, 9, 100, 9_000, 9_990, 10_000, 60_000].map(|ms| time_class(Duration::from_millis(ms)));
+        assert_eq!(classes, [0, 9, 96, 8_192, 9_216, 9_216, 57_344]);
+    }
 }

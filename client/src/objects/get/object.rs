@@ -1,6 +1,6 @@
 //! `Object`, which `Objects::open` returns. An application reads ranges of one version through it.
 
-use super::{direct, page_reader::PageReader, plan::ReadPlan, stream::ObjectStream};
+use super::{direct, page_reader::PageReader, plan::ReadPlan, stream::ObjectStream, tally::Tally};
 use crate::{
     endpoints::buffers::Buffer,
     objects::{error::ObjectError, types::ObjectStat},
@@ -123,7 +123,17 @@ impl Object {
             return Ok(());
         }
         let is_sequential = range.start > 0 && range.start == self.rest.lock().offset;
-        let plan = ReadPlan::new(self.reader.layout.clone(), range.clone(), access, is_sequential);
+        let mut plan = ReadPlan::new(self.reader.layout.clone(), range.clone(), access, is_sequential);
+        if self.reader.only_page.is_some() {
+            // A stream would read in a task of its own, whose start and end take a good part of so short a read.
+            let request = plan.next().expect("the range is not empty");
+            let page = self.reader.read(&request, &mut None, self.reader.objects.limit()?).await?;
+            self.reader.verify(Some(&mut Tally::default()), request.number, page.page_crc)?;
+            let wanted = page.indices(&request.wanted);
+            *self.rest.lock() = PageRest { offset: range.end, bytes: page.bytes.slice(wanted.end..) };
+            take(page.bytes.slice(wanted));
+            return Ok(());
+        }
         let mut stream = ObjectStream::new(Arc::clone(&self.reader), plan);
         while let Some(chunk) = stream.try_next().await? {
             take(chunk);

@@ -5,7 +5,12 @@
 //! `Object` and its streams share one reader. A stat is `cached` while the journals hold the object's pages. A `Tally`
 //! sums the CRCs of pages into the object's checksum.
 
-use super::{plan::PageRequest, recent::SeenPages, table, tally::Tally};
+use super::{
+    plan::{LOCATED_PAGES, PageRequest},
+    recent::SeenPages,
+    table,
+    tally::Tally,
+};
 use crate::{
     boxed,
     endpoints::buffers::Buffer,
@@ -15,7 +20,7 @@ use crate::{
     objects::{
         Objects,
         error::ObjectError,
-        requests::shards::Lookup,
+        requests::{pages::PageLocation, shards::Lookup},
         types::{ObjectStat, Record},
     },
     read::{Access, Located, PageBytes, PageGet},
@@ -26,7 +31,10 @@ use quarry_wire::{
     key::Key,
     object::{Checksum, Layout, OBJECT_BYTES_MAX, PageMap, UploadState},
 };
-use std::sync::{Arc, OnceLock};
+use std::sync::{
+    Arc, OnceLock,
+    atomic::{AtomicBool, Ordering},
+};
 use tokio::time::Instant;
 
 #[derive(Debug)]
@@ -35,6 +43,8 @@ pub(crate) struct PageReader {
     /// The object when it was opened.
     pub(crate) stat: ObjectStat,
     pub(crate) layout: PageMap,
+    /// Where the stat has found the page of a small object.
+    pub(crate) only_page: Option<PageLocation>,
     /// The pages that ranged reads have returned.
     pub(crate) tally: Mutex<Tally>,
     /// The pages that this and other readers have got from the origin.
@@ -43,6 +53,7 @@ pub(crate) struct PageReader {
     mark: Option<v1::MissMark>,
     /// Set once the cluster has no pages.
     origin_etag: OnceLock<String>,
+    has_read_range: AtomicBool,
 }
 
 impl PageReader {
@@ -59,7 +70,17 @@ impl PageReader {
         let origin_etag =
             if stat.cached { OnceLock::new() } else { etag_of(objects, &stat, mark, limit).await?.into() };
         let seen = objects.namespace.recent_reads.of(&stat, &layout);
-        Ok(Self { objects: objects.clone(), stat, layout, tally: Mutex::default(), seen, mark, origin_etag })
+        Ok(Self {
+            objects: objects.clone(),
+            stat,
+            layout,
+            only_page: None,
+            tally: Mutex::default(),
+            seen,
+            mark,
+            has_read_range: AtomicBool::new(false),
+            origin_etag,
+        })
     }
 
     /// Reads and verifies at least the wanted bytes of a page. If `into` has a buffer, which takes exactly the whole
@@ -157,14 +178,20 @@ impl PageReader {
     ) -> Result<PageBytes, ObjectError> {
         let key = &self.stat.key;
         let number = page.number;
-        let get = PageGet {
+        let mut get = PageGet {
             namespace: self.objects.info().id,
             key: self.page_key(number),
             access: if self.objects.options.read_once { Access::Scan } else { page.access },
             range: if page.is_ranged { Some(page.wanted.clone()) } else { None },
             located: if waits_for_holders { None } else { Box::pin(self.located(page, deadline.at())).await },
+            resident: None,
             waits_for_holders,
         };
+        match if waits_for_holders { None } else { self.only_page.clone() } {
+            Some(PageLocation::Resident(found)) => get.resident = Some(found),
+            Some(PageLocation::Journaled(located)) => (get.access, get.located) = (Access::Scan, Some(located)),
+            None => {}
+        }
         match Box::pin(self.objects.shared.reader.get_page(get, into, deadline)).await {
             Ok(Some(found)) => self.check_length(number, found),
             Ok(None) | Err(GetError::Lost { .. }) => Err(ObjectError::Lost { key: key.clone(), page: number }),
@@ -175,12 +202,23 @@ impl PageReader {
 
     /// The holders of a page when its group was located. A holder that has lost it since only costs a retry.
     async fn located(&self, page: &PageRequest, deadline: Instant) -> Option<Located> {
+        if page.is_ranged {
+            return self.located_for_range(page.number, deadline).await;
+        }
         let group = page.group.as_ref()?;
         let locate = || async {
             let keys: Vec<Key> = group.pages.clone().map(|number| self.page_key(number)).collect();
             self.objects.shared.reader.locate_pages(self.objects.info().id, &keys, deadline).await
         };
         group.located.get_or_init(locate).await[(page.number - group.pages.start) as usize].clone()
+    }
+
+    /// A reader that takes a second range will probably take more, so it locates the neighbouring pages too.
+    async fn located_for_range(&self, number: u32, deadline: Instant) -> Option<Located> {
+        let pages = if self.has_read_range.swap(true, Ordering::Relaxed) { LOCATED_PAGES } else { 1 };
+        let first = number - number % pages;
+        let around = (first..self.layout.pages().min(first + pages)).map(|number| self.page_key(number));
+        self.objects.shared.reader.holders_of(self.objects.info().id, self.page_key(number), around, deadline).await
     }
 
     fn page_key(&self, index: u32) -> Key {

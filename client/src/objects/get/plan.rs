@@ -10,8 +10,8 @@ use tokio::sync::OnceCell;
 
 /// A read of more pages than this is a scan.
 const SCAN_PAGES: usize = 8;
-/// The pages of a scan that one call locates.
-const LOCATED_PAGES: u32 = 32;
+/// The pages that one call locates, for a scan or for many ranges.
+pub(super) const LOCATED_PAGES: u32 = 32;
 
 /// The requests of one read, in order.
 #[derive(Debug)]

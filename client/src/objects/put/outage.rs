@@ -22,10 +22,15 @@ impl Outage {
     /// Returns the time from which an open that begins `now` may go on unchecked. It is early enough that half of the
     /// time until `deadline` remains, even if one more attempt times out.
     pub(crate) fn wait_end(&self, now: Instant, deadline: Instant, attempt_timeout: Duration) -> Instant {
-        if self.0.lock().is_some_and(|at| now < at + KNOWN_FOR) {
+        if self.is_known(now) {
             return now;
         }
         now + (deadline.saturating_duration_since(now) / 2).min(WAIT_MAX).saturating_sub(attempt_timeout)
+    }
+
+    /// Whether a recent put has gone on unchecked, and none has been checked since.
+    pub(crate) fn is_known(&self, now: Instant) -> bool {
+        self.0.lock().is_some_and(|at| now < at + KNOWN_FOR)
     }
 
     pub(crate) fn record_open(&self, now: Instant, is_unchecked: bool) {

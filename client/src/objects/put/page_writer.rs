@@ -15,7 +15,7 @@ use crate::{
     limits::{TimeLimit, deadline::Deadline},
     metrics,
     objects::{
-        batch,
+        batch::{self, Flight, Turn},
         error::ObjectError,
         options::{ObjectOptions, Progress},
     },
@@ -234,17 +234,22 @@ impl PageWriter {
             return Err(CallError::Closed.into());
         }
         let key = key.page(*version, self.first_page + number);
-        if let (Source::Memory(bytes), None) = (source, *first_crc)
-            && shards.batches.is_some()
-            && bytes.len() <= batch::PAGE_BYTES_MAX
-        {
-            // The batch may outlive this put, and thus the caller's memory.
-            let page = (key.to_key(), Bytes::copy_from_slice(bytes));
-            *first_crc = Some(checksum::of(&page.1));
-            if shards.store_in_batch(&self.shared, self.copies, page, until).await {
-                return Ok(());
+        let _flight = match (source, *first_crc) {
+            (Source::Memory(bytes), None) if bytes.len() <= batch::PAGE_BYTES_MAX => {
+                // The batch may outlive this put, and thus the caller's memory.
+                let copy = || {
+                    let copy = Bytes::copy_from_slice(bytes);
+                    *first_crc = Some(checksum::of(&copy));
+                    copy
+                };
+                let page = (key.to_key(), bytes.len());
+                match Box::pin(shards.store_in_batch(&self.shared, self.copies, page, copy, until)).await {
+                    Turn::Answered(()) => return Ok(()),
+                    Turn::Alone(flight) => flight,
+                }
             }
-        }
+            _ => Flight::default(),
+        };
         let (memory, crc) = match source {
             Source::Memory(bytes) if writer.may_lend(bytes) => {
                 (PageMemory::Lent(key.to_key(), bytes.clone()), checksum::of(bytes))

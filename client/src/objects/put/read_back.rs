@@ -25,6 +25,7 @@ pub(crate) async fn page(
         access: Access::Scan,
         range: None,
         located: None,
+        resident: None,
         waits_for_holders: true,
     };
     Ok(Box::pin(shared.reader.get_page(get, &mut None, &Deadline::fixed(deadline))).await?.map(|page| page.bytes))

@@ -9,6 +9,7 @@ use crate::{
     limits::{TimeLimit, deadline::Deadline, poll_pause},
     objects::{
         Objects,
+        batch::Turn,
         error::{ObjectError, OriginFailure, is_transient},
         options::ObjectOptions,
         overwrite::mismatch,
@@ -97,7 +98,9 @@ impl PutSession {
                 let mut permit = self.shards.queues.opens.take(&deadline).await?;
                 let now = Instant::now();
                 let wait_end = *wait_end.get_or_insert_with(|| outage.wait_end(now, deadline.at(), attempt_timeout));
-                let reply = self.send_open(options, now < wait_end, deadline.at()).await;
+                // A batch always waits for the origin, and leaves a failed check to a request of its own.
+                let may_share = last.is_none() && !outage.is_known(now);
+                let reply = self.send_open(options, now < wait_end, may_share, deadline.at()).await;
                 if reply.as_ref().is_ok_and(has_waited_for_origin) {
                     // The queue must not take a slow origin for a slow shard.
                     permit.restart_clock();
@@ -138,6 +141,7 @@ impl PutSession {
         &self,
         options: &ObjectOptions,
         needs_check: bool,
+        may_share: bool,
         deadline: Instant,
     ) -> Result<v1::OpenObjectReply, CallError> {
         let control = self.shards.control();
@@ -161,11 +165,17 @@ impl PutSession {
                 named: markers::count(&options.after),
                 metadata: options.metadata.clone().into(),
             };
-            if let Some(reply) = Box::pin(self.shards.open_in_batch(shard, make, deadline)).await {
-                return Ok(reply);
-            }
-            let reply =
-                control.command(shard.0, Duplicate::Harmless, |id| rpc::open_object(&make(id)), deadline).await?;
+            let turn = if may_share {
+                Box::pin(self.shards.open_in_batch(shard, make, deadline)).await
+            } else {
+                Turn::alone()
+            };
+            let reply = match turn {
+                Turn::Answered(reply) => reply,
+                Turn::Alone(_flight) => {
+                    control.command(shard.0, Duplicate::Harmless, |id| rpc::open_object(&make(id)), deadline).await?
+                }
+            };
             control.record_reply(shard.0, reply.applied_ms, None);
             Ok(reply)
         };
@@ -307,9 +317,9 @@ impl PutSession {
         let call = |shard: ShardId| async move {
             let digests = named_digests(digests);
             let request = v1::PublishObjectRequest { session: Some(self.message(shard)), length, checksum, digests };
-            let reply = match Box::pin(self.shards.publish_in_batch(shard, &request, deadline)).await {
-                Some(reply) => reply,
-                None => control.call_leader(shard.0, rpc::publish_object(&request), deadline).await?,
+            let reply = match self.shards.publish_in_batch(shard, &request, deadline).await {
+                Turn::Answered(reply) => reply,
+                Turn::Alone(_flight) => control.call_leader(shard.0, rpc::publish_object(&request), deadline).await?,
             };
             control.record_reply(shard.0, reply.applied_ms, None);
             reply.outcome.ok_or_else(|| untrusted("the reply has no outcome"))

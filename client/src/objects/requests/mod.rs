@@ -1,4 +1,5 @@
 //! Requests to the shards, which hold the manifests, and through the data nodes to the origin.
 
 pub(super) mod origin;
+pub(super) mod pages;
 pub(super) mod shards;

@@ -1,10 +1,15 @@
 //! The calls to the shards that keep the sessions, manifests and tombstones of one namespace.
 
+use super::pages::{self, PageLocation};
 use crate::{
     boxed,
     error::{CallError, untrusted},
     limits::queues::Queues,
-    objects::{batch::Batches, error::OriginFailure, types::Record},
+    objects::{
+        batch::{Batches, Turn},
+        error::OriginFailure,
+        types::Record,
+    },
     session::{Session, control::Control, request_ids::Duplicate},
 };
 use bytes::Bytes;
@@ -12,6 +17,7 @@ use quarry_proto::{rpc, v1};
 use quarry_wire::{
     ids::{NamespaceId, ShardId},
     object::ObjectKey,
+    units::millis,
     version::Version,
 };
 use std::sync::Arc;
@@ -21,7 +27,7 @@ use tokio::time::Instant;
 pub(crate) struct Shards {
     pub(crate) session: Arc<Session>,
     pub(crate) namespace: NamespaceId,
-    pub(crate) batches: Option<Arc<Batches>>,
+    pub(crate) batches: Arc<Batches>,
     pub(crate) queues: Arc<Queues>,
 }
 
@@ -33,12 +39,16 @@ pub(crate) struct Lookup {
     pub(crate) mark: Option<v1::MissMark>,
     /// For a tombstone, the origin's refusal of the delete.
     pub(crate) refusal: Option<OriginFailure>,
+    /// For [`Query::Read`], the only page of a small object.
+    pub(crate) page: Option<PageLocation>,
 }
 
 /// What a lookup does besides reading the records.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Query {
     Stat,
+    /// Locates the pages of small objects.
+    Read,
     /// Keeps the uploads urgent, because the caller waits for them.
     Await,
     /// Starts the uploads.
@@ -92,10 +102,16 @@ impl Shards {
     }
 
     pub(crate) async fn stat(&self, key: &ObjectKey, deadline: Instant) -> Result<Lookup, CallError> {
-        if let Some(lookup) = Box::pin(self.stat_in_batch(key, deadline)).await {
-            return Ok(lookup);
-        }
-        let call = |shard| async move { self.look_up(shard, &[key], Query::Stat, deadline).await };
+        self.query(key, Query::Stat, deadline).await
+    }
+
+    /// Looks up one key, together with those of concurrent calls.
+    pub(crate) async fn query(&self, key: &ObjectKey, query: Query, deadline: Instant) -> Result<Lookup, CallError> {
+        let _flight = match self.stat_in_batch(key, query, deadline).await {
+            Turn::Answered(lookup) => return Ok(lookup),
+            Turn::Alone(flight) => flight,
+        };
+        let call = |shard| async move { self.look_up(shard, &[key], query, deadline).await };
         Ok(self.routed(key, call).await?.pop().expect("there is one result per key"))
     }
 
@@ -112,22 +128,30 @@ impl Shards {
         let recheck = query == Query::Recheck;
         let awaited = query == Query::Await;
         let includes_never = query == Query::PersistNever;
-        let request = v1::ObjectKeys { recheck, awaited, includes_never, ..self.keys(shard, keys) };
-        let reply = self.control().call_leader(shard.0, call(&request), deadline).await?;
-        self.control().record_reply(shard.0, reply.applied_ms, reply.changes);
+        let options = &self.session.options;
+        let lease_ms = if query == Query::Read { u32::try_from(millis(options.lease)).unwrap_or(0) } else { 0 };
+        let request = v1::ObjectKeys { recheck, awaited, includes_never, lease_ms, ..self.keys(shard, keys) };
+        let sent = options.clock.boot();
+        let mut reply = self.control().call_leader(shard.0, call(&request), deadline).await?;
+        self.control().record_reply(shard.0, reply.applied_ms, reply.changes.take());
         if reply.items.len() != keys.len() {
             return Err(untrusted(&format!("expected {} results, found {}", keys.len(), reply.items.len())));
         }
-        let decode = |(key, item): (&&ObjectKey, v1::stat_objects_reply::Item)| {
-            let info = item.info;
+        let mark = reply.mark;
+        let decode = |(key, item): (&&ObjectKey, &mut v1::stat_objects_reply::Item)| {
+            let info = item.info.take();
             let refusal = info.as_ref().and_then(|info| info.refusal.clone()).map(OriginFailure::from_message);
             let record = info.map(Record::decode).transpose()?;
             if record.as_ref().is_some_and(|record| record.key() != *key) {
                 return Err(untrusted(&format!("the result for {key} describes another object")));
             }
-            Ok(Lookup { record, mark: reply.mark, refusal })
+            Ok(Lookup { record, mark, refusal, page: None })
         };
-        keys.iter().zip(reply.items).map(decode).collect()
+        let mut lookups = keys.iter().zip(&mut reply.items).map(decode).collect::<Result<Vec<_>, _>>()?;
+        if query == Query::Read {
+            Box::pin(pages::add_locations(&self.session, self.namespace, &mut lookups, reply, sent, deadline)).await;
+        }
+        Ok(lookups)
     }
 
     /// Lists the records of one shard. The flag is true if more follow.
@@ -163,11 +187,12 @@ impl Shards {
         target: Target<'_>,
         deadline: Instant,
     ) -> Result<Result<Option<Version>, v1::VersionMismatch>, CallError> {
-        if matches!(target, Target::Any)
-            && let Some(result) = Box::pin(self.delete_in_batch(key, deadline)).await
-        {
-            return result.map(Ok);
-        }
+        let turn =
+            if matches!(target, Target::Any) { self.delete_in_batch(key, deadline).await } else { Turn::alone() };
+        let _flight = match turn {
+            Turn::Answered(result) => return result.map(Ok),
+            Turn::Alone(flight) => flight,
+        };
         let only =
             |version: Option<Version>| Some(v1::NamedObject { key: key_bytes(key), version: version.map(Into::into) });
         // `found` is the origin's object to remove. `only` replaces the list of keys, and makes the delete conditional.
@@ -225,6 +250,7 @@ impl Shards {
             recheck: false,
             awaited: false,
             includes_never: false,
+            lease_ms: 0,
         }
     }
 }

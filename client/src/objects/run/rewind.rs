@@ -129,7 +129,7 @@ async fn check_readable(objects: &Objects, folder: &Folder) -> Result<(), Object
 
 #[boxed]
 async fn read_first_byte(objects: &Objects, key: &ObjectKey) -> Result<(), ObjectError> {
-    let object = objects.open_key(key).await?.ok_or_else(|| ObjectError::NotFound { key: key.clone() })?;
+    let object = objects.open(key).await?.ok_or_else(|| ObjectError::NotFound { key: key.clone() })?;
     object.read(0..1).await.map(drop)
 }
 

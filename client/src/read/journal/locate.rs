@@ -71,7 +71,7 @@ async fn call(
     Ok(reply.items)
 }
 
-fn decode(namespace: NamespaceId, key: &Key, item: v1::Located) -> Result<Option<Located>, Refusal> {
+pub(crate) fn decode(namespace: NamespaceId, key: &Key, item: v1::Located) -> Result<Option<Located>, Refusal> {
     let availability = match item.state() {
         State::NotFound => return Ok(None),
         State::Present => Availability::Present,

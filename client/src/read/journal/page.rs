@@ -1,7 +1,7 @@
 //! Reads one page, or a range of it, from one holder's journal and verifies it.
 //!
 //! The holder must sign exactly the expected page (*Nothing unsigned*), and the payload must have the signed length and
-//! CRC (*No wrong value*). For a range, the holder verifies the page and also signs the CRC of the range. A stream
+//! CRC (*No wrong value*). For a range, the holder verifies its blocks and also signs the CRC of the range. A stream
 //! needs no lease, because a page never changes.
 //!
 //! The holder either *stages* the page in memory for a one-sided read (`staged.rs`), or *streams* it over gRPC. If a

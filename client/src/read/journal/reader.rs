@@ -5,6 +5,7 @@
 //! The read loop in `read/reader.rs` starts the rounds.
 
 use super::{
+    holders::KnownHolders,
     locate::{Located, locate},
     page::PageRead,
 };
@@ -60,6 +61,7 @@ pub(crate) struct JournalReader {
     failed: Mutex<BTreeMap<NodeId, Instant>>,
     /// The reads in flight at each holder.
     busy: Mutex<BTreeMap<NodeId, usize>>,
+    pub(crate) holders: KnownHolders,
 }
 
 /// Which holder a read tries first, among the nearest that have not failed.
@@ -94,6 +96,7 @@ impl JournalReader {
             rotation,
             failed: Mutex::default(),
             busy: Mutex::default(),
+            holders: KnownHolders::default(),
         }
     }
 

@@ -33,6 +33,11 @@ pub(crate) struct ValueLocation {
 }
 
 impl ValueLocation {
+    /// Whether it is valid at `now` in revocation epoch `revocations`.
+    pub(crate) fn is_valid(&self, now: Duration, revocations: u64) -> bool {
+        now < self.lease_end && self.revocations >= revocations
+    }
+
     /// Whether both name the same frame in the memory of some holder.
     pub(crate) fn shares_a_copy(&self, other: &Self) -> bool {
         let place = |copy: &CopyLocation| (copy.region, copy.incarnation, copy.offset);
@@ -90,9 +95,7 @@ impl Cache {
         revocations: u64,
     ) -> Option<Arc<ValueLocation>> {
         match self.entries.get(&(namespace, key.clone())) {
-            Some(Entry::ValueLocation(found)) if now < found.lease_end && found.revocations >= revocations => {
-                Some(Arc::clone(found))
-            }
+            Some(Entry::ValueLocation(found)) if found.is_valid(now, revocations) => Some(Arc::clone(found)),
             _ => None,
         }
     }

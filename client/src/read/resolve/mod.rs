@@ -13,5 +13,5 @@ pub(crate) mod runs;
 pub(crate) mod signatures;
 
 pub(crate) use requests::{
-    ResolveOptions, by_shard, call, current_version, each_shard, encode_keys, probe, verify_reply,
+    ResolveOptions, by_shard, call, current_version, each_shard, encode_keys, lease_span, probe, verify_reply,
 };

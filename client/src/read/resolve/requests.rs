@@ -170,9 +170,14 @@ pub(crate) async fn call(
 ) -> Result<Vec<Resolved>, CallError> {
     let sent = session.options.clock.boot();
     let reply = send_resolve(&session.control, namespace, shard, keys, options, deadline).await?;
-    let lease = Duration::from_millis(u64::from(reply.lease_ms)).min(options.lease);
-    verify_reply(session, namespace, keys, &reply, (sent, sent + lease - lease / 100), Checks::AllCopies, deadline)
-        .await
+    let lease = lease_span(sent, reply.lease_ms, options.lease);
+    verify_reply(session, namespace, keys, &reply, lease, Checks::AllCopies, deadline).await
+}
+
+/// The start and the end of a lease of `granted_ms`, for which a request was `sent` at this boot time.
+pub(crate) fn lease_span(sent: Duration, granted_ms: u32, wanted: Duration) -> (Duration, Duration) {
+    let lease = Duration::from_millis(granted_ms.into()).min(wanted);
+    (sent, sent + lease - lease / 100)
 }
 
 /// Verifies a resolve reply. Returns one result per key, in order, valid from `sent` until `lease_end`.

@@ -21,6 +21,9 @@ from .._plan import Pair, Plan
 T = TypeVar("T")
 
 _PUT_OPTIONS = ("copies", "upload", "ttl", "wait_for_origin", "content_type", "metadata")
+_TRANSFERS_AT_ONCE = 16
+_SMALL_AT_ONCE = 128
+"""Enough small objects at once to fill the client's batches."""
 
 
 class Base(AsyncFileSystem):
@@ -38,7 +41,7 @@ class Base(AsyncFileSystem):
         cluster_only: bool = False,
         replace_checkpoints: bool = False,
         prune_timeout: float | None = None,
-        batch_size: int = 16,
+        batch_size: int | None = None,
         caller: Caller = "detect",
         _opened_by_torchtitan: bool = False,
         **options: Any,
@@ -64,10 +67,11 @@ class Base(AsyncFileSystem):
         self._defaults = {name: options.pop(name) for name in _PUT_OPTIONS if name in options}
         if unknown := options.keys() - {"asynchronous", "loop", "use_listings_cache", "listings_expiry_time"}:
             raise TypeError(f"unknown options of the quarry file system: {', '.join(sorted(unknown))}")
-        if batch_size < 1:
+        if batch_size is not None and batch_size < 1:
             raise InvalidArgumentError(f"batch_size must be at least 1, found {batch_size}")
 
-        super().__init__(batch_size=batch_size, **options)
+        self._small_at_once = batch_size or _SMALL_AT_ONCE
+        super().__init__(batch_size=batch_size or _TRANSFERS_AT_ONCE, **options)
 
     @property
     def loop(self) -> asyncio.AbstractEventLoop:

@@ -20,6 +20,7 @@ from ..._core.calls import complete_async, in_thread
 from ..._native import Rules
 from ..._object_stat import ObjectStat
 from ..._objects import handles
+from ..._objects.reader import Opened
 from ...errors import ConflictError
 from .. import _checkpoints, _ranges
 from .._entry import Entry
@@ -30,8 +31,30 @@ from .base import Base
 
 
 class Reads(Base):
-    async def _cat_file(self, path: str, start: int | None = None, end: int | None = None, **_: Any) -> bytes:
-        return (await self._read(path, [(start, end)], asyncio.Semaphore()))[0]
+    async def _cat(
+        self, path: Any, recursive: bool = False, on_error: str = "raise", batch_size: int | None = None, **options: Any
+    ) -> Any:
+        # Only the transfers of large objects need a permit. Small ones come with their open.
+        options["_permits"] = asyncio.Semaphore(batch_size if batch_size and batch_size > 0 else self.batch_size)
+        return await super()._cat(path, recursive, on_error, batch_size or self._small_at_once, **options)
+
+    async def _cat_file(
+        self,
+        path: str,
+        start: int | None = None,
+        end: int | None = None,
+        _permits: asyncio.Semaphore | None = None,
+        **_: Any,
+    ) -> bytes:
+        permits = _permits or asyncio.Semaphore()
+        if start is None and end is None:
+            entry = await self._entry(path)
+            with suppress(ConflictError):
+                found = await complete_async(entry.fetch())
+                if isinstance(found, bytes):
+                    return found
+                return (await self._read_version(entry, found, [(start, end)], permits))[0]
+        return (await self._read(path, [(start, end)], permits))[0]
 
     async def _cat_ranges(
         self, paths: list[str], starts: Any, ends: Any, max_gap: int | None = None, on_error: str = "return", **_: Any
@@ -58,11 +81,12 @@ class Reads(Base):
         entry = await self._entry(path)
         for _ in range(handles._OVERWRITES_PER_READ if entry.objects.overwrite else 1):
             with suppress(ConflictError):
-                return await self._read_version(entry, bounds, permits)
-        return await self._read_version(entry, bounds, permits)
+                return await self._read_version(entry, await complete_async(entry.open()), bounds, permits)
+        return await self._read_version(entry, await complete_async(entry.open()), bounds, permits)
 
-    async def _read_version(self, entry: Entry, bounds: list[Bounds], permits: asyncio.Semaphore) -> list[bytes]:
-        opened = await complete_async(entry.open())
+    async def _read_version(
+        self, entry: Entry, opened: Opened, bounds: list[Bounds], permits: asyncio.Semaphore
+    ) -> list[bytes]:
         spans = [range(opened.stat.size)[start:end] for start, end in bounds]
         results = [b""] * len(spans)
 

@@ -20,12 +20,23 @@ from .._checkpoints import Parts
 from .._plan import Pair, Plan, plan_put
 from .base import Base
 
+_SMALL_BYTES_MAX = 64 << 10
+"""The puts of values up to this length share their writes."""
+
+
+def _is_small(value: Any) -> bool:
+    length = len(value) if isinstance(value, bytes | bytearray) else getattr(value, "nbytes", None)
+    return length is not None and length <= _SMALL_BYTES_MAX
+
 
 class Writes(Base):
     async def _pipe(self, path: Any, value: Any = None, **options: Any) -> list[None]:
         values = dict(path) if isinstance(path, Mapping) else {os.fspath(path): value}
         plan = Plan([Pair(name, self._strip_protocol(name)) for name in values])
         at_once = options.pop("batch_size", None)
+        # A transaction writes each file in a thread.
+        if not at_once and not self._intrans and all(map(_is_small, values.values())):
+            at_once = self._small_at_once
 
         async def store(pair: Pair) -> None:
             condition = plan.conditions.get(pair.target)
