@@ -65,6 +65,10 @@ impl Digester {
         Self { running: wanted.filter(|(kind, _)| known.get(*kind).is_none()).collect(), known }
     }
 
+    pub(crate) const fn is_empty(&self) -> bool {
+        self.running.is_empty()
+    }
+
     pub(crate) fn update(&mut self, bytes: &[u8]) {
         for (_, hasher) in &mut self.running {
             hasher.add(bytes);

@@ -107,7 +107,7 @@ impl Store {
 }
 
 pub(super) async fn open(objects: &Objects, key: &str) -> S3Result<Object> {
-    found(objects.open(key).await)?.ok_or_else(no_such_key)
+    found(objects.open_to_read(key).await)?.ok_or_else(no_such_key)
 }
 
 /// Describes an object. One whose bytes have expired is reported as missing, and not with status 410, because only then

@@ -5,7 +5,7 @@
 //! A body may begin with a *preface*, which is a marker's list of objects and no part of the object. The `verifier`
 //! compares the checksums that the request has sent, and the `digester` computes further ones to store.
 
-use super::{Store, get, require};
+use super::{Store, get, hashing::Hashing, require};
 use crate::{
     keys::Role,
     rules::{
@@ -29,7 +29,7 @@ pub(super) struct Input {
     /// The announced length.
     pub(super) length: Option<u64>,
     received: u64,
-    verifier: Option<Verifier>,
+    verifier: Option<Hashing<Verifier>>,
     trailers: Option<TrailingHeaders>,
     /// The request's `x-amz-checksum-*`, once the input has ended.
     pub(super) verified: Vec<Verified>,
@@ -37,7 +37,7 @@ pub(super) struct Input {
     has_preface: bool,
     /// Bytes that have been received and checked, and come before the rest of `chunks`.
     unread: Bytes,
-    digester: Digester,
+    digester: Hashing<Digester>,
 }
 
 impl Input {
@@ -62,7 +62,7 @@ impl Input {
         let chunks = futures::stream::iter(body).flatten().map_err(move |_| refuse(status, code, why)).fuse().boxed();
         // `s3s` checks the payload's SHA-256 only in a signed request with a length.
         let checks_payload = request.credentials.is_none() || (length.is_none() && !is_chunked);
-        let verifier = Some(Verifier::new(headers, true, checks_payload)?);
+        let verifier = Some(Hashing::new(Verifier::new(headers, true, checks_payload)?));
         let trailers = request.trailing_headers.clone();
         Ok(Self { verifier, trailers, ..Self::new(chunks, length) })
     }
@@ -81,7 +81,7 @@ impl Input {
             verified: Vec::new(),
             has_preface: false,
             unread: Bytes::new(),
-            digester: Digester::default(),
+            digester: Hashing::new(Digester::default()),
         }
     }
 
@@ -122,13 +122,13 @@ impl Input {
             algorithm =
                 algorithm.filter(|it| !headers.contains_key(it.header()) && !headers.contains_key("x-amz-trailer"));
         }
-        self.digester = Digester::new(known, md5, algorithm);
+        self.digester = Hashing::new(Digester::new(known, md5, algorithm));
         Ok(())
     }
 
     /// The object's digests, once the input has ended.
-    pub(super) fn take_digests(&mut self) -> Digests {
-        let computed = mem::take(&mut self.digester).finish();
+    pub(super) async fn take_digests(&mut self) -> Digests {
+        let computed = mem::replace(&mut self.digester, Hashing::new(Digester::default())).finish().await.finish();
         if self.has_preface {
             return computed;
         }
@@ -143,7 +143,7 @@ impl Input {
     pub(super) async fn next(&mut self) -> S3Result<Option<Bytes>> {
         let bytes = if self.unread.is_empty() { self.receive().await? } else { Some(mem::take(&mut self.unread)) };
         if let Some(bytes) = &bytes {
-            self.digester.update(bytes);
+            self.digester.add(bytes).await;
         }
         Ok(bytes)
     }
@@ -152,7 +152,7 @@ impl Input {
         if let Some(bytes) = self.chunks.try_next().await? {
             self.received += bytes.len() as u64;
             if let Some(verifier) = &mut self.verifier {
-                verifier.update(&bytes);
+                verifier.add(&bytes).await;
             }
             return Ok(Some(bytes));
         }
@@ -160,7 +160,7 @@ impl Input {
             return Err(refuse(400, "IncompleteBody", "the body does not have its announced length"));
         }
         if let Some(verifier) = self.verifier.take() {
-            self.verified = verifier.finish(self.trailers.as_ref().and_then(TrailingHeaders::take))?;
+            self.verified = verifier.finish().await.finish(self.trailers.as_ref().and_then(TrailingHeaders::take))?;
         }
         Ok(None)
     }

@@ -6,6 +6,7 @@
 //! | `store` | the state that all operations share |
 //! | `buckets`, `list`, `get`, `describe`, `put`, `multipart`, `delete` | the operations |
 //! | `input` | the bytes of a put or part |
+//! | `hashing` | computing the digests of those bytes beside their transfer |
 //! | `moves` | keeping a copy until its upload, in a bucket with a TTL |
 //! | `folders` | the empty objects that mark folders |
 //! | `marker` | finding the objects that a marker names |
@@ -17,6 +18,7 @@ mod describe;
 mod dispatch;
 mod folders;
 mod get;
+mod hashing;
 mod input;
 mod list;
 mod marker;

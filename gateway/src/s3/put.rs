@@ -230,7 +230,7 @@ impl<'a> Put<'a> {
         while let Some(bytes) = input.next().await? {
             writer.write(&bytes).await.map_err(explain)?;
         }
-        writer.finish_with(input.take_digests()).await.map_err(explain)
+        writer.finish_with(input.take_digests().await).await.map_err(explain)
     }
 
     /// The existing object, if the put would only store it again. S3 clients repeat a put whose reply they have lost.
