@@ -211,7 +211,7 @@ pub(super) async fn open_all(args: &TransferArgs, locations: &[Location]) -> Res
         if let Location::Remote { namespace, .. } = location
             && !namespaces.contains_key(namespace)
         {
-            namespaces.insert(namespace.clone(), open(&client, namespace).await?.batched());
+            namespaces.insert(namespace.clone(), open(&client, namespace).await?);
         }
     }
     Ok((client, namespaces))

@@ -114,7 +114,7 @@ pub(crate) async fn rm(
     scopes: &[Scope],
     format: Format,
 ) -> Result<(), Failure> {
-    let objects = objects.batched().with_options(ObjectOptions::new().cluster_only(args.cluster_only));
+    let objects = objects.with_options(ObjectOptions::new().cluster_only(args.cluster_only));
     let deleter = Deleter {
         dry_run: args.dry_run,
         include_origin_only: args.include_origin_only,

@@ -105,7 +105,7 @@ impl Input {
             // Opening a named pipe waits for its writer.
             Source::File(path) => spawn_blocking(move || Self::file(&path, range)).await.map_err(Failure::error)?,
             Source::Object(objects, key) => {
-                let object = objects.open(&key).await?.ok_or_else(|| missing(key.as_str()))?;
+                let object = objects.open_to_read(&key).await?.ok_or_else(|| missing(key.as_str()))?;
                 let range = select(range, object.stat().length)?;
                 let length = Some(range.end - range.start);
                 let stat = Some(object.stat().clone());

@@ -221,6 +221,7 @@ impl SyncCommand<'_> {
         }
         let mut transfers = transfers(transfer);
         transfers.hashes = true;
+        transfers.expects_targets = true;
         let markers = Markers::find(&mut jobs, &places, self.format).await;
         drop(places);
         let mut watches = Watches::default();

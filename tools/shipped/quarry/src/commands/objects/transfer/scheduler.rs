@@ -55,6 +55,8 @@ pub(in crate::commands::objects) const ORIGIN_TIMEOUT: Duration = Duration::from
 pub(in crate::commands::objects) struct Transfers {
     /// Whether a target that has the same bytes counts as copied.
     pub(crate) skip_same: bool,
+    /// Whether most targets exist, so that a stat precedes each put.
+    pub(crate) expects_targets: bool,
     /// Only compare. The targets in a namespace must exist.
     pub(crate) dry_run: bool,
     /// Whether the sources are deleted afterwards, so that an existing copy must have their metadata too.

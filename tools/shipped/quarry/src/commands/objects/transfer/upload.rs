@@ -36,7 +36,8 @@ impl Transfers {
         {
             let mut exists = false;
             let options = self.options.clone().if_absent();
-            let failure = match self.create(step, input, objects, key, options, &mut exists).await {
+            let held = self.find_held(objects, key).await?;
+            let failure = match self.create(step, input, (objects, key), held, options, &mut exists).await {
                 Err(failure) if exists && matches!(failure.code, Code::Conflict | Code::Error) => failure,
                 result => return result,
             };
@@ -64,22 +65,34 @@ impl Transfers {
             }
             input = self.reopen(step).await?;
         }
-        self.create(step, input, objects, key, self.options.clone(), &mut false).await
+        let held = if objects.overwrites() { None } else { self.find_held(objects, key).await? };
+        self.create(step, input, (objects, key), held, self.options.clone(), &mut false).await
     }
 
-    /// Stores `input`, or compares it with the existing object. Sets `is_taken` in that case.
+    /// The object under `key`, if one is expected and the cluster has its pages. A put that replaces nothing would only
+    /// be refused then. About any other object, that put must ask the origin, which may have lost it.
+    async fn find_held(&self, objects: &Objects, key: &ObjectKey) -> Result<Option<ObjectStat>, Failure> {
+        if !self.expects_targets || self.is_conditional || self.dry_run {
+            return Ok(None);
+        }
+        let found = objects.with_options(ObjectOptions::new().cluster_only(true)).stat(key).await?;
+        Ok(found.filter(|stat| stat.cached))
+    }
+
+    /// Stores `input`, or compares it with the existing object, which may be known as `held`. Sets `is_taken` in that
+    /// case.
     async fn create(
         &self,
         step: Step<'_>,
         mut input: Input,
-        objects: &Objects,
-        key: &ObjectKey,
+        (objects, key): (&Objects, &ObjectKey),
+        held: Option<ObjectStat>,
         options: ObjectOptions,
         is_taken: &mut bool,
     ) -> Result<Copied, Failure> {
         let source = input.stat.clone();
-        let stored = match self.dry_run {
-            true => Err(ObjectError::Exists { key: key.clone(), version: None }),
+        let stored = match self.dry_run || held.is_some() {
+            true => Err(ObjectError::Exists { key: key.clone(), version: held.as_ref().and_then(|it| it.version) }),
             false => Box::pin(self.put(step, &mut input, objects, key, options)).await?,
         };
         let exists = match stored {
@@ -88,9 +101,8 @@ impl Transfers {
             Err(error) => return Err(error.into()),
         };
         *is_taken = true;
-        let Some(mut stat) = (if self.skip_same { objects.stat(key).await? } else { None }) else {
-            return Err(exists);
-        };
+        let found = if self.skip_same && held.is_none() { objects.stat(key).await? } else { held };
+        let Some(mut stat) = found else { return Err(exists) };
         if matches!(stat.state, Some(UploadState::Expired | UploadState::Conflict)) {
             return Err(exists.about(|_| format!("the object {key} exists already, in state {}", state_name(&stat))));
         }
