@@ -1,6 +1,8 @@
 """Compares puts and gets from Python on one local cluster with those of Mooncake and Redis, if they are installed.
 
-The contenders take turns. Each cell is the median of the rounds. Needs numpy.
+"Python" and "Mooncake" use loopback TCP, as if the memory were on another host. "Local" is Quarry's local path, and
+"Daemon" and "Segment" are Mooncake's modes for the client's own host. The contenders take turns. Each cell is the
+median of the rounds. Needs numpy.
 """
 
 import argparse
@@ -11,7 +13,7 @@ from pathlib import Path
 from statistics import median
 
 from harness.command_line import output_file, print_row
-from harness.mooncake import has_mooncake, start_mooncake
+from harness.mooncake import has_mooncake, start_daemon, start_for_own_segment, start_mooncake
 from harness.processes import Host, Process
 from harness.quarry import limited_credentials, start_touched_cache
 from harness.redis import has_redis, start_redis
@@ -29,6 +31,7 @@ CASES = [
     (1 << 20, 100, 100),
 ]
 WARM_UP_ROUNDS = 2
+MOONCAKE_BYTES = 1 << 30
 
 
 def compare(contenders: dict[str, Process], rounds: int) -> list[dict[str, object]]:
@@ -57,7 +60,9 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=11)
     parser.add_argument("--memory-gib", type=int, default=8, help="deleted values occupy it for some seconds")
     kind = parser.add_mutually_exclusive_group()
-    kind.add_argument("--durable", action="store_true", help="Quarry and Redis sync each put; omits Mooncake")
+    kind.add_argument(
+        "--durable", action="store_true", help="Quarry and Redis sync each put; omits Mooncake and the local path"
+    )
     kind.add_argument("--limited", action="store_true", help="adds a client that is limited to its namespace")
     parser.add_argument("--out", type=output_file, help="a JSON file to write too")
     arguments = parser.parse_args()
@@ -68,8 +73,15 @@ def main() -> None:
         contenders = {"Python": host.start("Python", *CONTENDERS, role, file)}
         if arguments.limited:
             contenders["Limited"] = host.start("Limited", *CONTENDERS, "limited", file, limited_credentials(file))
+        elif not arguments.durable:
+            contenders["Local"] = host.start("Local", *CONTENDERS, "local", file)
         if has_mooncake() and not arguments.durable:
-            contenders["Mooncake"] = host.start("Mooncake", *CONTENDERS, "mooncake", start_mooncake(cleanup))
+            modes = {
+                "Mooncake": [start_mooncake(cleanup, MOONCAKE_BYTES)],
+                "Daemon": [start_daemon(cleanup, MOONCAKE_BYTES)],
+                "Segment": [start_for_own_segment(cleanup), str(MOONCAKE_BYTES)],
+            }
+            contenders |= {name: host.start(name, *CONTENDERS, name.lower(), *it) for name, it in modes.items()}
         if has_redis():
             port = start_redis(cleanup, is_durable=arguments.durable)
             contenders["Redis"] = host.start("Redis", *CONTENDERS, "redis", str(port))

@@ -2,25 +2,30 @@
 
 `fill` is the store of an engine that has just missed the prompt itself. Mooncake and Redis take part if they are
 installed. The stores take turns, and each figure is the median of the rounds. Needs numpy.
+
+`quarry` and `mooncake` use loopback TCP, as if the memory were on another host. `quarry-local` takes the local path.
+`mooncake-daemon` and `mooncake-segment` are Mooncake's modes for the engine's own host.
 """
 
 import argparse
 import json
 import time
+from collections.abc import Callable
 from contextlib import ExitStack
 from itertools import product
 from statistics import median
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
-from calls.contenders import POOL_BYTES, Mooncake, Redis
+from calls.contenders import Mooncake, MooncakeDaemon, Redis, new_pools
 from calls.prompts import Quarry, Rival, Shape, add_store_options, print_table, timed
 from harness.command_line import output_file
-from harness.mooncake import start_mooncake
-from harness.quarry import start_touched_cache
+from harness.mooncake import start_daemon, start_for_own_segment, start_mooncake
+from harness.quarry import empty_cache, start_touched_cache
 from harness.redis import start_redis
 
+STORES = ["quarry", "mooncake", "redis", "quarry-local", "mooncake-daemon", "mooncake-segment"]
 SHAPES = {
     "4x256KiB": Shape(4, 1, 256 << 10),
     "8x2x128KiB": Shape(8, 2, 128 << 10, "model"),
@@ -31,13 +36,22 @@ SHAPES = {
 STEPS = ["miss", "store", "fill", "lookup", "hit"]
 # Only a small store depends on an earlier miss, and large ones would double the memory.
 FILL_BYTES_MAX = 8 << 20
+ROUND_BYTES_MAX = 128 << 20
 WARM_UP_ROUNDS = 1
 # Lets a store finish its background work before the next one's turn.
 PAUSE_SECONDS = 0.05
 
+Row = dict[str, object]
 
-def serve(store: Quarry | Rival, name: str, shape: Shape, pools: tuple[Any, Any]) -> dict[str, float]:
+
+class Engine(NamedTuple):
+    store: Quarry | Rival
+    pools: tuple[Any, Any]
+
+
+def serve(engine: Engine, name: str, shape: Shape) -> dict[str, float]:
     """Returns the seconds of the `STEPS` for a new prompt."""
+    store, pools = engine
     source, target = map(shape.within, pools)
     prompt = store.prompt(shape.hashes(name), shape, source, target)
     seconds = {"miss": timed(prompt.look_up, 0), "store": timed(prompt.store, shape.blocks)}
@@ -52,21 +66,24 @@ def serve(store: Quarry | Rival, name: str, shape: Shape, pools: tuple[Any, Any]
         timed(prompt.look_up_as_writer, 0)
         seconds["fill"] = timed(prompt.store_if_absent, shape.blocks)
         time.sleep(PAUSE_SECONDS)
+    if isinstance(store, Quarry):
+        store.check_path(shape)
     return seconds
 
 
-def compare(
-    stores: dict[str, Quarry | Rival], shapes: list[str], pools: tuple[Any, Any], rounds: int
-) -> list[dict[str, object]]:
+def compare(engines: dict[str, Engine], shapes: list[str], rounds: int, clear: Callable[[], None]) -> list[Row]:
     """Prints a table of microseconds, and returns them as rows like those of `quarry bench`."""
     seconds: dict[tuple[str, str, str], list[float]] = {}
-    for number, label, name in product(range(WARM_UP_ROUNDS + rounds), shapes, stores):
-        for step, taken in serve(stores[name], f"{number}/{label}", SHAPES[label], pools).items():
-            seconds.setdefault((step, label, name), []).append(taken)
+    for turn, some in enumerate(in_turns(shapes)):
+        if turn:
+            clear()
+        for number, label, name in product(range(WARM_UP_ROUNDS + rounds), some, engines):
+            for step, taken in serve(engines[name], f"{name}/{number}/{label}", SHAPES[label]).items():
+                seconds.setdefault((step, label, name), []).append(taken)
 
-    rows: list[dict[str, object]] = []
+    rows: list[Row] = []
     figures: dict[str, dict[str, float]] = {}
-    for step, label, name in product(STEPS, shapes, stores):
+    for step, label, name in product(STEPS, shapes, engines):
         if times := seconds.get((step, label, name)):
             micros = 1e6 * median(times[-rounds:])
             rows.append({"case": f"prefix/{name}/{step}/{label}", "value": micros, "unit": "us"})
@@ -75,32 +92,66 @@ def compare(
     return rows
 
 
+def round_bytes(shapes: list[str]) -> int:
+    sizes = [SHAPES[label].bytes for label in shapes]
+    return sum(sizes) + sum(size for size in sizes if size <= FILL_BYTES_MAX)
+
+
+def in_turns(shapes: list[str]) -> list[list[str]]:
+    """Divides the shapes, because six stores could not hold all of them at once."""
+    turns: list[list[str]] = [[]]
+    for label in sorted(shapes, key=lambda label: SHAPES[label].bytes):
+        if round_bytes([*turns[-1], label]) > ROUND_BYTES_MAX:
+            turns.append([])
+        turns[-1].append(label)
+    return turns
+
+
+def start_rival(cleanup: ExitStack, name: str, pools: tuple[Any, Any], memory_bytes: int) -> Mooncake | Redis:
+    if name == "redis":
+        return Redis(start_redis(cleanup))
+    if name == "mooncake":
+        mooncake = Mooncake(start_mooncake(cleanup, memory_bytes), *pools)
+    elif name == "mooncake-daemon":
+        mooncake = MooncakeDaemon(start_daemon(cleanup, memory_bytes), *pools)
+    else:
+        mooncake = Mooncake(start_for_own_segment(cleanup), *pools, lent_bytes=memory_bytes)
+    cleanup.callback(mooncake.store.close)
+    return mooncake
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    add_store_options(parser, ["quarry", "mooncake", "redis"])
+    add_store_options(parser, STORES)
     parser.add_argument("--shapes", nargs="+", choices=SHAPES, default=list(SHAPES))
     parser.add_argument("--rounds", type=int, default=11)
     parser.add_argument("--out", type=output_file, help="a JSON file to write too")
     arguments = parser.parse_args()
     # No store has to evict.
-    sizes = [SHAPES[label].bytes for label in arguments.shapes]
-    round_bytes = sum(sizes) + sum(size for size in sizes if size <= FILL_BYTES_MAX)
-    memory_gib = 1 + (round_bytes * (WARM_UP_ROUNDS + arguments.rounds) * 5 // 4 >> 30)
-    pools = np.resize(np.arange(251, dtype="u1"), POOL_BYTES), np.zeros(POOL_BYTES, "u1")
+    stored_bytes = max(map(round_bytes, in_turns(arguments.shapes))) * (WARM_UP_ROUNDS + arguments.rounds)
+    memory_gib = 1 + (stored_bytes * 5 // 4 >> 30)
+    ours = [name for name in arguments.stores if name.startswith("quarry")]
     with ExitStack() as cleanup:
-        stores: dict[str, Quarry | Rival] = {}
-        if "quarry" in arguments.stores:
-            stores["quarry"] = Quarry(cleanup, start_touched_cache(cleanup, memory_gib), *pools)
-        if "mooncake" in arguments.stores:
-            mooncake = Mooncake(start_mooncake(cleanup, memory_gib << 30), *pools)
-            cleanup.callback(mooncake.store.close)
-            stores["mooncake"] = Rival(mooncake)
-        if "redis" in arguments.stores:
-            stores["redis"] = Rival(Redis(start_redis(cleanup)))
-        for store in stores.values():
-            if isinstance(store, Rival):
-                touch_memory(store.store, pools[0], memory_gib)
-        rows = compare(stores, arguments.shapes, pools, arguments.rounds)
+        file = start_touched_cache(cleanup, memory_gib * len(ours)) if ours else None
+        engines: dict[str, Engine] = {}
+        for name in arguments.stores:
+            # Pools of their own keep a store from finding the source in the CPU's cache after another's turn.
+            pools = new_pools(is_for_daemon=name == "mooncake-daemon")
+            if file and name in ours:
+                engines[name] = Engine(Quarry(cleanup, file, *pools, is_local=name == "quarry-local"), pools)
+            else:
+                rival = start_rival(cleanup, name, pools, memory_gib << 30)
+                touch_memory(rival, pools[0], memory_gib)
+                engines[name] = Engine(Rival(rival), pools)
+
+        def clear() -> None:
+            for store, _ in engines.values():
+                if isinstance(store, Rival):
+                    store.store.clear()
+            if file:
+                empty_cache(file)
+
+        rows = compare(engines, arguments.shapes, arguments.rounds, clear)
     if arguments.out:
         arguments.out.write_text(json.dumps({"rows": rows}, indent=1))
 

@@ -17,7 +17,8 @@ else
 fi
 
 export PYTHONPATH=$python/tests:$python/tests/engines${PYTHONPATH:+:$PYTHONPATH}
-export OMP_NUM_THREADS=1 QUARRY_OWN_NETWORK=1
+# The figures stand for a cluster, so the engines use the fabric.
+export OMP_NUM_THREADS=1 QUARRY_OWN_NETWORK=1 QUARRY_LOCAL_PATH=off
 unset PYTHONDONTWRITEBYTECODE
 exec unshare --map-root-user --net --mount \
     sh -c 'ip link set lo up && mount -t tmpfs shm /dev/shm && exec "$@"' sh python "$root/tools/bench/serving.py" "$@"

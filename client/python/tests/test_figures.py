@@ -3,6 +3,7 @@
 import json
 import re
 import sys
+from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 
@@ -12,23 +13,27 @@ sys.path.append(str(Path(__file__).parents[3] / "tools/bench"))
 
 from figures import summary, svg
 from figures.__main__ import measure_each, parse, select
-from figures.pages import RESULTS, generate, replace_block
-from figures.parts import Part, all_parts, read_phases
+from figures.pages import RESULTS, generate, load_runs, replace_block
+from figures.parts import Part, parts_of, read_phases
 from figures.results import FiguresError, Measured, Results, Setup
 from figures.tables import call_us, number, share_of_limit
 from figures.testbed import ROOT
+from harness.paths import PathCheck
+from quarry_store import Stats
 
+MIB = 1 << 20
 SETUP = Setup("command", "build", "sha256", "processors", "system", "software")
 
 
 def test_the_pages_and_charts_agree_with_the_results() -> None:
-    for path, text in generate(ROOT, Results.load(ROOT / RESULTS)).items():
+    for path, text in generate(ROOT, load_runs(ROOT)).items():
         assert (ROOT / path).read_text() == text, f"{path} is out of date: run `cargo xtask figures --render`"
 
 
-def test_the_published_results_are_a_whole_run_at_full_size() -> None:
-    commands = Results.load(ROOT / RESULTS).parts
-    assert len(commands) == len(list(all_parts(seconds=1, is_tiny=False)))
+@pytest.mark.parametrize("run", RESULTS)
+def test_the_published_results_are_a_whole_run_at_full_size(run: str) -> None:
+    commands = load_runs(ROOT)[run].parts
+    assert len(commands) == len(parts_of(run))
     assert not any("--tiny" in command for command in commands)
 
 
@@ -43,9 +48,17 @@ def test_results_of_another_build_or_machine_are_not_mixed(name: str) -> None:
 
 def selected(*arguments: str, missing: tuple[str, ...] = ()) -> list[str]:
     """The commands that these arguments measure, after a run that lacks only the `missing` ones."""
-    commands = [it.command for it in all_parts(seconds=1, is_tiny=False) if it.command not in missing]
-    results = Results(SETUP, parts=dict.fromkeys(commands, Measured("today", 1, {})))
-    return [it.command for it in select(parse(list(arguments)), results)]
+    runs = {}
+    for run in RESULTS:
+        commands = [it.command for it in parts_of(run) if it.command not in missing]
+        runs[run] = Results(SETUP, parts=dict.fromkeys(commands, Measured("today", 1, {})))
+    return [it.command for parts in select(parse(list(arguments)), runs).values() for it in parts]
+
+
+def test_short_leaves_the_long_run_alone() -> None:
+    runs = {run: Results() for run in RESULTS}
+    assert list(select(parse(["--short"]), runs)) == ["short"]
+    assert list(select(parse([]), runs)) == ["short", "long"]
 
 
 def test_resume_measures_only_the_missing_parts() -> None:
@@ -95,6 +108,30 @@ def test_a_verdict_is_against_the_best_rival(ours: float, as_time: str, as_rate:
 
 def test_a_missing_rival_gives_no_verdict() -> None:
     assert summary.compare("", summary.SECONDS, {"quarry": 1, "mooncake": None, "redis": 4}) == []
+
+
+def test_the_readme_compares_the_local_path_with_the_faster_local_mode() -> None:
+    times = {"quarry": 1000, "quarry-local": 3000, "mooncake-daemon": 4000, "mooncake-segment": 2000}
+    text = summary.headlines({f"prefix/{store}/hit/48x2MiB": micros for store, micros in times.items()})
+    assert "**behind** on loading 96 MiB from the same host (3.00 ms; Mooncake's segment 2.00 ms)" in text
+
+
+def test_the_readme_counts_the_losses_of_all_interfaces() -> None:
+    text = summary.headlines({"breadth/small/get/quarry": 2, "breadth/small/get/minio": 1})
+    assert "ahead in none, level in none and behind in 1 of the cases against MinIO" in text
+
+
+@pytest.mark.parametrize(
+    ("is_local", "local_bytes", "call_bytes", "is_right"),
+    [(False, 0, MIB, True), (False, 1, 1, False), (True, MIB, MIB, True), (True, 0, MIB, False), (True, 0, 1, True)],
+)
+def test_a_figure_must_take_the_path_that_it_names(
+    is_local: bool, local_bytes: int, call_bytes: int, is_right: bool
+) -> None:
+    path = PathCheck(is_local)
+    path.check(Stats({}, 0, MIB, 0, 0, 0, 0), call_bytes)
+    with nullcontext() if is_right else pytest.raises(SystemExit, match="would be wrong"):
+        path.check(Stats({}, 0, 2 * MIB, 0, 0, 0, 0, local_bytes=local_bytes), call_bytes)
 
 
 def test_the_readme_names_each_loss_on_the_links() -> None:

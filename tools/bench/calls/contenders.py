@@ -1,5 +1,6 @@
 """The Python clients in `compare.py`, a process each: `quarry CLUSTER_FILE`, `mooncake MASTER` or `redis PORT`.
 `durable CLUSTER_FILE` is Quarry with a durable namespace, and `limited CLUSTER_FILE CREDENTIALS` with a limit.
+These use the network. `local CLUSTER_FILE`, `daemon ADDRESS` and `segment MASTER BYTES` are the local modes.
 
 For each input line `SIZE BATCH COUNT`, a contender puts two sets of new values, gets the first, reads the second into
 registered memory and deletes both. It prints the seconds per set as `[put, get, get_into]`. Reads are cold, and are
@@ -13,8 +14,9 @@ from typing import Any
 
 import numpy as np
 
-from harness.mooncake import join_mooncake
+from harness.mooncake import join_daemon, join_mooncake, shared_memory
 from harness.network import LOOPBACK
+from harness.paths import PathCheck, local_path
 from harness.processes import open_replies
 from harness.quarry import NAMESPACE
 from harness.waits import TIMEOUT
@@ -23,6 +25,17 @@ POOL_BYTES = 100 << 20
 REDIS_VIEW_BYTES_MIN = 64 << 10
 # The server and redis-py each buffer a whole reply, which is slow once it outgrows the CPU's caches.
 REDIS_REPLY_BYTES_MAX = 1 << 20
+
+
+def new_pools(is_for_daemon: bool = False) -> tuple[Any, Any]:
+    """Returns a source with a pattern, and a zeroed target."""
+    if is_for_daemon:
+        source, target = (np.frombuffer(shared_memory(POOL_BYTES), "u1") for _ in range(2))
+    else:
+        source, target = np.empty(POOL_BYTES, "u1"), np.empty(POOL_BYTES, "u1")
+    source[:] = np.resize(np.arange(251, dtype="u1"), POOL_BYTES)
+    target.fill(0)
+    return source, target
 
 
 class Quarry:
@@ -75,14 +88,17 @@ class Quarry:
 class Mooncake:
     """Uses Mooncake's zero-copy calls on registered memory, without its optional checksum."""
 
-    def __init__(self, master: str, source: Any, target: Any, copies: int = 1) -> None:
+    def __init__(self, master: str, source: Any, target: Any, copies: int = 1, lent_bytes: int = 0) -> None:
         from mooncake.store import ReplicateConfig
 
         self.replicas = ReplicateConfig()
         self.replicas.replica_num = copies
-        self.store = join_mooncake(master, lent_bytes=0, buffer_bytes=2 * target.nbytes)
+        self.store = self._join(master, lent_bytes, buffer_bytes=2 * target.nbytes)
         for pool in (source, target):
             assert self.store.register_buffer(pool.ctypes.data, pool.nbytes) == 0
+
+    def _join(self, address: str, lent_bytes: int, buffer_bytes: int) -> Any:
+        return join_mooncake(address, lent_bytes, buffer_bytes)
 
     def buffers(self, rows: Any) -> list[Any]:
         return [row.ctypes.data for row in rows]
@@ -113,7 +129,17 @@ class Mooncake:
         return int(self.store.batch_is_exist(keys).count(1))
 
     def delete(self, keys: list[str]) -> None:
+        self.clear()
+
+    def clear(self) -> None:
         self.store.remove_all(True)
+
+
+class MooncakeDaemon(Mooncake):
+    """Takes the address of its host's daemon, and pools that the daemon can map."""
+
+    def _join(self, address: str, lent_bytes: int, buffer_bytes: int) -> Any:
+        return join_daemon(address, 2 * POOL_BYTES, buffer_bytes)
 
 
 class Redis:
@@ -173,6 +199,9 @@ class Redis:
     def delete(self, keys: list[str]) -> None:
         self.server.delete(*keys)
 
+    def clear(self) -> None:
+        self.server.flushall()
+
 
 def run_round(store: Quarry | Mooncake | Redis, prefix: str, source: Any, target: Any, batch: int) -> list[float]:
     count, size = source.shape
@@ -200,20 +229,28 @@ def run_round(store: Quarry | Mooncake | Redis, prefix: str, source: Any, target
     return [put, get, get_into]
 
 
-def main(role: str, address: str, credentials: str | None = None) -> None:
-    results = open_replies()
-    pools = np.resize(np.arange(251, dtype="u1"), POOL_BYTES), np.zeros(POOL_BYTES, "u1")
-    store: Quarry | Mooncake | Redis
+def connect(role: str, pools: tuple[Any, Any], address: str, detail: str | None = None) -> Quarry | Mooncake | Redis:
     if role == "redis":
-        store = Redis(int(address))
-    elif role == "mooncake":
-        store = Mooncake(address, *pools)
-    else:
-        store = Quarry(address, *pools, is_durable=role == "durable", credentials=credentials)
-    for number, line in enumerate(sys.stdin):
-        size, batch, count = map(int, line.split())
-        source, target = (pool[: size * count].reshape(count, size) for pool in pools)
-        print(run_round(store, f"{role}/{number}", source, target, batch), file=results)
+        return Redis(int(address))
+    if role == "daemon":
+        return MooncakeDaemon(address, *pools)
+    if role in ("mooncake", "segment"):
+        return Mooncake(address, *pools, lent_bytes=int(detail or 0))
+    return Quarry(address, *pools, is_durable=role == "durable", credentials=detail)
+
+
+def main(role: str, *arguments: str) -> None:
+    results, path = open_replies(), PathCheck(is_local=role == "local")
+    pools = new_pools(is_for_daemon=role == "daemon")
+    with local_path(is_allowed=role == "local"):
+        store = connect(role, pools, *arguments)
+        for number, line in enumerate(sys.stdin):
+            size, batch, count = map(int, line.split())
+            source, target = (pool[: size * count].reshape(count, size) for pool in pools)
+            seconds = run_round(store, f"{role}/{number}", source, target, batch)
+            if isinstance(store, Quarry):
+                path.check(store.client.stats(), size * batch)
+            print(seconds, file=results)
 
 
 if __name__ == "__main__":

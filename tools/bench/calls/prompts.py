@@ -5,7 +5,6 @@ within the timed calls. The others get one key per buffer, as SGLang gives them.
 """
 
 import argparse
-import ctypes
 import hashlib
 import time
 from collections.abc import Callable, Sequence
@@ -16,6 +15,8 @@ from typing import Any, NamedTuple
 from calls.contenders import Mooncake, Redis
 from harness.command_line import print_row
 from harness.mooncake import has_mooncake
+from harness.paths import PathCheck, local_path
+from harness.processes import cpu_clock
 from harness.quarry import NAMESPACE
 from harness.redis import has_redis
 from quarry_store.blocks import BlockClient, BlockKey
@@ -46,11 +47,22 @@ class Shape(NamedTuple):
 class Quarry:
     """Two engines, of which one loads what the other stores."""
 
-    def __init__(self, cleanup: ExitStack, file: Path, source: Any, target: Any) -> None:
-        clients = (BlockClient(file, NAMESPACE, budget=10, lease_hits=True) for _ in range(2))
-        self.writer, self.reader = map(cleanup.enter_context, clients)
+    def __init__(self, cleanup: ExitStack, file: Path, source: Any, target: Any, is_local: bool = False) -> None:
+        with local_path(is_allowed=is_local):
+            clients = (BlockClient(file, NAMESPACE, budget=10, lease_hits=True) for _ in range(2))
+            self.writer, self.reader = map(cleanup.enter_context, clients)
+            # A client connects in the background, and must have done so within this block.
+            for client in (self.writer, self.reader):
+                client.lookup(["absent"]).wait()
         self.writer.register(source)
         self.reader.register(target)
+        self._checks = [(client, PathCheck(is_local)) for client in (self.writer, self.reader)]
+
+    def check_path(self, shape: Shape) -> None:
+        for client, path in self._checks:
+            stats = client.stats().connection
+            assert stats
+            path.check(stats, shape.bytes)
 
     def prompt(self, hashes: list[str], shape: Shape, source: Any, target: Any) -> "QuarryPrompt":
         return QuarryPrompt(self, hashes, shape.group, source, target)
@@ -153,16 +165,9 @@ class Cluster(NamedTuple):
         for process in Path("/proc").glob("[0-9]*"):
             with suppress(FileNotFoundError, ProcessLookupError):
                 if mark.encode() in (process / "cmdline").read_bytes():
-                    clocks.append(_cpu_clock(int(process.name)))
+                    clocks.append(cpu_clock(int(process.name)))
         assert clocks, f"no process has {mark} in its command"
         return lambda: sum(map(time.clock_gettime, clocks))
-
-
-def _cpu_clock(pid: int) -> int:
-    clock = ctypes.c_int()
-    if ctypes.CDLL(None).clock_getcpuclockid(pid, ctypes.byref(clock)):
-        raise ProcessLookupError(pid)
-    return clock.value
 
 
 def timed(call: Callable[[], int], expected: int) -> float:
@@ -175,7 +180,7 @@ def timed(call: Callable[[], int], expected: int) -> float:
 
 def add_store_options(parser: argparse.ArgumentParser, stores: list[str]) -> None:
     is_installed = {"mooncake": has_mooncake(), "redis": has_redis()}
-    installed = [name for name in stores if is_installed.get(name, True)]
+    installed = [name for name in stores if is_installed.get(name.partition("-")[0], True)]
     parser.add_argument("--stores", nargs="+", choices=installed, default=installed)
 
 

@@ -1,6 +1,6 @@
 """`cargo xtask figures`: measures one build on one machine, and generates the figures of the manual and the README.
 
-parts    the benchmark commands of a run, and how their output becomes figures
+parts    the benchmark commands of the short and the long run, and how their output becomes figures
 testbed  installs the build and the other stores, and runs a part
 results  the JSON file of a run
 tables   the tables of the appendix

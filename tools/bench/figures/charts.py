@@ -5,7 +5,20 @@ from itertools import product
 from .parts import LINK_STORES, RANKS, USERS
 from .results import Figures
 from .svg import Mark, Series, bars, curves
-from .tables import CACHES, LINKS, NAMES, RATES, SIZES, TIERS, call_us, number, percent, share_of_limit, sweep_case
+from .tables import (
+    CACHES,
+    LINKS,
+    NAMES,
+    RATES,
+    SAME_HOST,
+    SIZES,
+    TIERS,
+    call_us,
+    number,
+    percent,
+    share_of_limit,
+    sweep_case,
+)
 
 # These differ in lightness too, for readers who cannot tell the hues apart.
 BLUE, ORANGE, GREEN, GREY = "#1f5fa8", "#e69f00", "#7fcdbb", "#b8bec6"
@@ -18,6 +31,7 @@ def all_charts(figures: Figures) -> dict[str, str]:
         "users": _users(figures),
         "ranks": _ranks(figures),
         "links": _links(figures),
+        "prompts": _prompts(figures),
         "batches": _batches(figures),
         "full-cache": _full_cache(figures),
         "limits": _limits(figures),
@@ -50,6 +64,17 @@ def _links(figures: Figures) -> str:
 
     series = [_of_store(store, [bar(f"links/{store}/{phase}") for phase in LINKS]) for store in LINK_STORES]
     return bars("Blocks on eight data nodes: share of the links' rate", list(LINKS.values()), series)
+
+
+def _prompts(figures: Figures) -> str:
+    def rates(step: str) -> list[Mark]:
+        times = (figures.get(f"prefix/{store}/{step}/48x2MiB") for store in stores)
+        return [_plain(96 / 2**10 / (micros / 1e6) if micros else None) for micros in times]
+
+    stores = ["quarry", "mooncake", *SAME_HOST]
+    labels = [NAMES[it] + ("" if it in SAME_HOST else " over TCP") for it in stores]
+    series = [Series("lookup and load", BLUE, rates("hit")), Series("store", GREY, rates("store"))]
+    return bars("A prompt of 96 MiB, from Python, GiB/s", labels, series)
 
 
 def _batches(figures: Figures) -> str:

@@ -6,16 +6,22 @@ from . import charts, summary, tables
 from .results import FiguresError, Results
 
 FOLDER = "docs/performance"
-RESULTS = f"{FOLDER}/results.json"
+# The results of each run. A table takes its figures from only one of them.
+RESULTS = {"short": f"{FOLDER}/short-run.json", "long": f"{FOLDER}/results.json"}
 
 
-def generate(root: Path, results: Results) -> dict[str, str]:
+def load_runs(root: Path) -> dict[str, Results]:
+    return {run: Results.load(root / file) for run, file in RESULTS.items()}
+
+
+def generate(root: Path, runs: dict[str, Results]) -> dict[str, str]:
     """Returns the text of each file by its path."""
-    figures = results.figures
+    figures = runs["long"].figures | runs["short"].figures
+    described = {f"{run}-run": _describe(results) for run, results in runs.items()}
     pages = {
         "README.md": {"figures": summary.headlines(figures)},
         "docs/performance.md": {"summary": summary.overview(figures)},
-        f"{FOLDER}/tables.md": {"run": _describe(results), **tables.all_tables(figures)},
+        f"{FOLDER}/tables.md": described | tables.all_tables(figures),
     }
 
     files = {f"{FOLDER}/{name}.svg": text for name, text in charts.all_charts(figures).items()}

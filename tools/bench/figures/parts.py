@@ -81,24 +81,28 @@ class Part:
     timeout_seconds: float = 300
 
 
-def all_parts(seconds: float, is_tiny: bool) -> Iterator[Part]:
-    """The figures of the README come first, so that a run which is cut short has them."""
+def short_parts(is_tiny: bool) -> Iterator[Part]:
+    """The calls of one client beside other stores. They change most often, so they can be measured alone."""
+    yield Part(f"{PYTHON}/prefix.py --rounds {1 if is_tiny else 11}", timeout_seconds=600)
+    calls = "--memory-gib 2 --rounds 1" if is_tiny else "--memory-gib 6 --rounds 7"
+    yield Part(f"{PYTHON}/compare.py {calls}", timeout_seconds=600)
+    yield Part(f"{PYTHON}/breadth.py --rounds {1 if is_tiny else 3}", timeout_seconds=1200)
+    full = "--memory-mib 512 --seconds 1" if is_tiny else "--memory-mib 2048 --seconds 10"
+    for store in ("quarry", "mooncake", "redis"):
+        yield Part(f"{PYTHON}/full.py {store} {full} --runs 1", partial(read_object, f"full/{store}"))
+
+
+def long_parts(seconds: float, is_tiny: bool) -> Iterator[Part]:
+    """All other parts. The figures of the README come first, so that a run which is cut short has them."""
     yield from _ranks("save", "links disks", is_tiny)
     # The most users take most of the time, so a failure there should not cost the rest of the curve.
     yield _serving("conversations", USERS[:-1], is_tiny)
     if not is_tiny:
         yield _serving("conversations", USERS[-1:], is_tiny)
 
-    yield Part(f"{PYTHON}/prefix.py --rounds {1 if is_tiny else 15}")
     yield Part(f"{PYTHON}/conversation.py --rounds {'1 --seconds 1' if is_tiny else 15}")
     for name, arguments in BLOCK_SCENARIOS.items():
         yield from (_scenario(name, arguments, store, is_tiny) for store in LINK_STORES)
-
-    calls = "--memory-gib 2 --rounds 1" if is_tiny else "--memory-gib 4 --rounds 7"
-    yield Part(f"{PYTHON}/compare.py {calls}")
-    full = "--memory-mib 512 --seconds 1" if is_tiny else "--memory-mib 2048 --seconds 10"
-    for store in ("quarry", "mooncake", "redis"):
-        yield Part(f"{PYTHON}/full.py {store} {full} --runs 1", partial(read_object, f"full/{store}"))
 
     for suite in SUITES:
         if not (is_tiny and suite.endswith(NOT_TINY)):
@@ -106,6 +110,10 @@ def all_parts(seconds: float, is_tiny: bool) -> Iterator[Part]:
     yield _scenario("checkpoint", OBJECT_SCENARIO, "quarry", is_tiny)
     yield from _ranks("load", "links", is_tiny)
     yield _serving("document", DOCUMENT_USERS, is_tiny)
+
+
+def parts_of(run: str, seconds: float = 1, is_tiny: bool = False) -> list[Part]:
+    return list(short_parts(is_tiny) if run == "short" else long_parts(seconds, is_tiny))
 
 
 def bench(suite: str, seconds: float, is_tiny: bool) -> Part:

@@ -3,9 +3,11 @@
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from interfaces.cases import CASES, RIVALS
+
 from .parts import USERS
 from .results import Figures
-from .tables import CACHES, CPU_IDLE_MIN, LINKS, NAMES, TIERS, call_us, markdown, number
+from .tables import CACHES, CPU_IDLE_MIN, LINKS, NAMES, SAME_HOST, TIERS, breadth_us, call_us, markdown, number
 
 VERDICTS = ("ahead", "level", "behind")
 # Closer figures count as level. docs/performance.md states this margin.
@@ -35,37 +37,39 @@ class Comparison:
 
 
 def compare(label: str, unit: Unit, values: dict[str, float | None]) -> list[Comparison]:
-    """Returns no comparison if a store's figure is missing, because that store might have been the best."""
+    """The first value is Quarry's. Returns no comparison if one is missing, because that might have been the best."""
     rivals = {store: value for store, value in values.items() if value is not None}
     if len(rivals) < len(values):
         return []
-    ours = rivals.pop("quarry")
+    ours = rivals.pop(next(iter(rivals)))
     theirs, rival = (max if unit.is_more_better else min)((value, store) for store, value in rivals.items())
-
-    if max(ours, theirs) <= LEVEL_RATIO_MAX * min(ours, theirs):
-        verdict = "level"
-    else:
-        verdict = "ahead" if (ours > theirs) == unit.is_more_better else "behind"
     our_text, their_text = (number(it, unit.scale) + unit.suffix for it in (ours, theirs))
-    return [Comparison(label, verdict, our_text, NAMES[rival], their_text)]
+    return [Comparison(label, _verdict(ours, theirs, unit), our_text, NAMES[rival], their_text)]
+
+
+def _verdict(ours: float, theirs: float, unit: Unit) -> str:
+    if max(ours, theirs) <= LEVEL_RATIO_MAX * min(ours, theirs):
+        return "level"
+    return "ahead" if (ours > theirs) == unit.is_more_better else "behind"
 
 
 def overview(figures: Figures) -> str:
     """The summary of docs/performance.md."""
-    comparisons = _serving(figures) + _calls(figures) + _rates(figures)
+    comparisons = _serving(figures) + _calls(figures) + _same_host(figures) + _rates(figures)
     comparisons.sort(key=lambda it: VERDICTS.index(it.verdict))
     rows = [[it.label, it.verdict, it.ours, f"{it.rival}: {it.theirs}"] for it in comparisons]
-    return f"{markdown([['case', 'Quarry is', 'Quarry', 'best rival'], *rows])}\n\n{_links(figures)}"
+    table = markdown([["case", "Quarry is", "Quarry", "best rival"], *rows])
+    return "\n\n".join([table, _breadth(figures), _links(figures)])
 
 
 def headlines(figures: Figures) -> str:
     """The summary of the README."""
     lines = []
     for verdict in VERDICTS:
-        own = [it for it in _calls(figures) if it.verdict == verdict]
+        own = [it for it in _calls(figures) + _same_host(figures) if it.verdict == verdict]
         if cases := [f"{it.label} ({it.ours}; {it.rival} {it.theirs})" for it in own]:
             lines.append(f"- Quarry is **{verdict}** on {_listed(cases)}.")
-    return "\n".join([*lines, "", _links(figures)])
+    return "\n".join([*lines, "", _breadth(figures), "", _links(figures)])
 
 
 def _serving(figures: Figures) -> list[Comparison]:
@@ -95,6 +99,26 @@ def _calls(figures: Figures) -> list[Comparison]:
     return [it for label, values in times.items() for it in compare(label, MICROS_AS_MS, values)]
 
 
+def _same_host(figures: Figures) -> list[Comparison]:
+    cases = {"loading 96 MiB from the same host": "hit/48x2MiB", "storing 96 MiB on the same host": "store/48x2MiB"}
+    times = {label: _by_store(figures, f"prefix/{{}}/{case}", SAME_HOST) for label, case in cases.items()}
+    return [it for label, values in times.items() for it in compare(label, MICROS_AS_MS, values)]
+
+
+def _breadth(figures: Figures) -> str:
+    """Counts all cases against each rival."""
+    counts = []
+    for rival, name in RIVALS.items():
+        times = (breadth_us(figures, case) for case in CASES if CASES[case].rival == rival)
+        verdicts = [_verdict(ours, theirs, SECONDS) for ours, theirs in times if ours and theirs]
+        counts.append(f"{_counted(verdicts)} of the cases against {name}")
+    return f"In everyday work through all interfaces, Quarry is {'; '.join(counts)}."
+
+
+def _counted(verdicts: list[str]) -> str:
+    return _listed([f"{verdict} in {verdicts.count(verdict) or 'none'}" for verdict in VERDICTS])
+
+
 def _rates(figures: Figures) -> list[Comparison]:
     lookups = {
         "quarry": figures.get("conversation/quarry1/rate"),
@@ -112,8 +136,9 @@ def _links(figures: Figures) -> str:
     for phase, label in LINKS.items():
         cases += compare(label, AMOUNT, _by_store(figures, f"links/{{}}/{phase}/of_ideal", ["quarry", "mooncake"]))
 
-    counts = [f"{verdict} in {sum(it.verdict == verdict for it in cases) or 'none'}" for verdict in VERDICTS]
-    text = f"Of {len(cases)} cases against Mooncake across slow links, Quarry is {_listed(counts)}"
+    text = (
+        f"Of {len(cases)} cases against Mooncake across slow links, Quarry is {_counted([it.verdict for it in cases])}"
+    )
     losses = [f"{it.label} ({it.ours} of their rate against {it.theirs})" for it in cases if it.verdict == "behind"]
     text += f": when {_listed(losses)}." if losses else "."
 

@@ -3,6 +3,8 @@
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import product
 
+from interfaces.cases import CASES, RIVALS
+
 from .parts import DOCUMENT_USERS, LINK_STORES, RANKS, USERS
 from .results import Figures
 
@@ -11,11 +13,18 @@ NAMES = {
     "quarry": "Quarry",
     "mooncake": "Mooncake",
     "redis": "Redis",
+    "quarry-local": "Quarry's local path",
+    "mooncake-daemon": "Mooncake's daemon",
+    "mooncake-segment": "Mooncake's segment",
     "sockets": "plain sockets",
     "files": "vLLM's file tier",
     "none": "no store",
 }
 CACHES = ("quarry", "mooncake", "redis")
+# The modes for a client on the host that has the memory.
+SAME_HOST = ("quarry-local", "mooncake-daemon", "mooncake-segment")
+# `compare.py` has other names for these.
+CONTENDERS = {"quarry": "python", "quarry-local": "local", "mooncake-daemon": "daemon", "mooncake-segment": "segment"}
 TIERS = ("quarry", "files", "none")
 # With a smaller share of idle CPU, the cores may have been the limit instead of the links or disks.
 CPU_IDLE_MIN = 0.05
@@ -71,6 +80,7 @@ def all_tables(figures: Figures) -> dict[str, str]:
         "links": _links(figures, LINKS, LINK_STORES),
         "object-links": _links(figures, OBJECT_LINKS, ["quarry"]),
         "calls": _calls(figures),
+        "breadth": _breadth(figures),
         "full": _full(figures),
         "rates": _rates(figures),
         "failures": _failures(figures),
@@ -106,8 +116,7 @@ def share_of_limit(figures: Figures, case: str, name: str) -> str:
 
 def call_us(figures: Figures, store: str, verb: str, kib: int, batch: int) -> float | None:
     """The time of a call from Python. A get counts with the faster of the store's two forms."""
-    # `compare.py` names Quarry's clients by their language.
-    client = "python" if store == "quarry" else store
+    client = CONTENDERS.get(store, store)
     cases = (f"calls/{client}/{form}/{kib}KiB/batch{batch}" for form in (verb, f"{verb}_into"))
     return min((figures[case] for case in cases if case in figures), default=None)
 
@@ -136,9 +145,9 @@ def sweep_case(workload: str, bottleneck: str, ranks: int) -> str:
 
 
 def _prompts(figures: Figures) -> Rows:
-    yield ["ms per prompt", *(NAMES[it] for it in CACHES)]
+    yield ["ms per prompt", *(NAMES[it] for it in CACHES + SAME_HOST)]
     for step, shape in product(STEPS, SHAPES):
-        times = (number(figures.get(f"prefix/{store}/{step}/{shape}"), 1e-3) for store in CACHES)
+        times = (number(figures.get(f"prefix/{store}/{step}/{shape}"), 1e-3) for store in CACHES + SAME_HOST)
         yield [f"{STEPS[step]}: {SHAPES[shape]}", *times]
 
 
@@ -163,10 +172,23 @@ def _links(figures: Figures, labels: dict[str, str], stores: Sequence[str]) -> R
 
 
 def _calls(figures: Figures) -> Rows:
-    yield ["ms per call", *(NAMES[it] for it in CACHES)]
+    yield ["ms per call", *(NAMES[it] for it in CACHES + SAME_HOST)]
     for verb, batch, kib in product(("put", "get"), (1, 100), SIZES):
-        times = (number(call_us(figures, store, verb, kib, batch), 1e-3) for store in CACHES)
+        times = (number(call_us(figures, store, verb, kib, batch), 1e-3) for store in CACHES + SAME_HOST)
         yield [f"{verb} {batch} × {SIZES[kib]}", *times]
+
+
+def breadth_us(figures: Figures, case: str) -> tuple[float | None, float | None]:
+    """The times of Quarry and of the rival."""
+    return figures.get(f"breadth/{case}/quarry"), figures.get(f"breadth/{case}/{CASES[case].rival}")
+
+
+def _breadth(figures: Figures) -> Rows:
+    yield ["case", "Quarry, ms", "rival", "its ms", "Quarry's lead"]
+    for name, case in CASES.items():
+        ours, theirs = breadth_us(figures, name)
+        lead = number(theirs / ours if ours and theirs else None)
+        yield [case.label, number(ours, 1e-3), RIVALS[case.rival], number(theirs, 1e-3), lead]
 
 
 def _full(figures: Figures) -> Rows:

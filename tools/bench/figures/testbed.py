@@ -10,16 +10,21 @@ import time
 from datetime import UTC, datetime
 from pathlib import Path
 
+from harness.minio import install_minio, minio_version
+from harness.paths import FABRIC
+
 from .parts import Part, bench
 from .results import FiguresError, Measured, Setup
 
 ROOT = Path(__file__).resolve().parents[3]
+TARGET = ROOT / os.environ.get("CARGO_TARGET_DIR", "target")
 PEERS = ["mooncake-transfer-engine-non-cuda==0.3.13.post1", "redis", "hiredis", "numpy"]
 VERSIONS = """
 import platform
 from importlib.metadata import version
 print(f"Mooncake {version('mooncake-transfer-engine-non-cuda')}, Python {platform.python_version()}", end=", ")
-print(f"redis-py {version('redis')}, hiredis {version('hiredis')}")
+print(f"redis-py {version('redis')}, hiredis {version('hiredis')}", end=", ")
+print(f"pyarrow {version('pyarrow')}, PyTorch {version('torch')}")
 """
 # Mooncake listens on all interfaces. The new process namespace ends whatever a failed part leaves behind.
 UNSHARE = ["unshare", "--net", "--pid", "--kill-child", "--mount-proc"]
@@ -31,6 +36,7 @@ class Testbed:
     def __init__(self, build: Path, profile: str | None, environments: Path) -> None:
         """`build` has a release's wheel, or is a folder of Cargo. It is copied, so a new build cannot change a run."""
         subprocess.run([ROOT / "tools/setup", "redis-server"], check=True)
+        install_minio()
         subprocess.run([ROOT / "tools/test-python", "--packages"], check=True)
         self._environment = environments.resolve() / "figures"
         self._python = self._environment / "bin/python"
@@ -40,7 +46,9 @@ class Testbed:
         shutil.rmtree(self._stage, ignore_errors=True)
         if files := list(build.glob("quarry_store-*.whl")):
             self._pip("--no-deps", "--target", self._stage, *files)
-            self._kind = f"the release wheel, in the profile `{profile or 'dist'}`"
+            self._kind = (
+                f"a wheel in the profile `{profile}`" if profile else "the release wheel, in the profile `dist`"
+            )
         else:
             files = self._copy_from_cargo(build)
             self._kind = f"in the profile `{profile or build.name}`"
@@ -53,6 +61,7 @@ class Testbed:
             raise FiguresError("this is a debug build: measure a release build, or pass --out")
 
         redis = _output("redis-server", "--version").partition("v=")[2].split()[0]
+        go = _output("go", "env", "GOVERSION").replace("go", "Go ")
         system = "{memory_gib} GiB, Linux {kernel}, {disk}; libfabric {libfabric} (`{provider}`), TCP `{congestion}`"
         return Setup(
             command=command,
@@ -60,7 +69,7 @@ class Testbed:
             sha256=self._sha256,
             processors="{cores} cores of {processor}".format_map(machine),
             system=system.format_map(machine),
-            software=f"Redis {redis}, {_output(self._python, '-c', VERSIONS)}",
+            software=f"Redis {redis}, MinIO {minio_version()}, {go}, {_output(self._python, '-c', VERSIONS)}",
         )
 
     def measure(self, part: Part) -> Measured:
@@ -100,7 +109,9 @@ class Testbed:
     def _variables(self) -> dict[str, str]:
         # The caller's settings could tune Quarry, or replace the bundled libfabric.
         kept = {name: value for name, value in os.environ.items() if not name.startswith(("QUARRY_", "FI_"))}
-        return kept | {
+        return {
+            **kept,
+            **FABRIC,
             "PATH": f"{self._stage}/bin:{self._environment}/bin:{os.environ['PATH']}:/usr/sbin",
             "PYTHONPATH": str(self._stage),
             "QUARRY_BIN": f"{self._stage}/bin",
@@ -113,6 +124,9 @@ class Testbed:
             subprocess.run([sys.executable, "-m", "venv", "--clear", self._environment], check=True)
             self._pip(*PEERS)
             ready.write_text(wanted)
+        # PyTorch, pyarrow and fsspec come from the tests' environment.
+        [own], [tests] = (list(it.glob("lib/python*/site-packages")) for it in (self._environment, TARGET / "python"))
+        (own / "tests.pth").write_text(f"{tests}\n")
 
     def _pip(self, *arguments: str | Path) -> None:
         install = ["-m", "pip", "install", "--quiet", "--disable-pip-version-check"]

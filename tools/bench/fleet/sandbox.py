@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from harness import mooncake
+from harness.paths import use_fabric
 from harness.waits import STATE_TIMEOUT, TIMEOUT, attempts
 
 # Removes what would outlast the namespaces, such as folders on a disk.
@@ -66,8 +67,9 @@ def _enter() -> NoReturn:
     if binaries := os.environ.get("QUARRY_BIN"):
         os.environ["PATH"] = f"{Path(binaries).resolve()}:{os.environ['PATH']}"
     # The caller's cluster and location do not apply in the model.
-    for name in ("QUARRY_CLUSTER", "QUARRY_CREDENTIALS", "QUARRY_HOST", "QUARRY_ZONE"):
+    for name in ("QUARRY_CLUSTER", "QUARRY_CREDENTIALS", "QUARRY_HOST", "QUARRY_ZONE", "QUARRY_PLACEMENT"):
         os.environ.pop(name, None)
+    use_fabric()
     os.environ.update(mooncake.ENVIRONMENT, GLOG_minloglevel="3")
     os.environ.update(AWS_EC2_METADATA_DISABLED="true", OPENBLAS_NUM_THREADS="1")
     unshare = ["unshare", "--net", "--mount", "--pid", "--kill-child", "--mount-proc"]

@@ -4,7 +4,9 @@ processes     child processes, and the host on which they start
 network       free ports on loopback
 waits         polling with a deadline
 quarry        a cluster on this machine; `fleet.cluster` instead deploys one node per host of the model of links
+paths         whether Quarry's clients use the fabric or the local path
 redis         a Redis server
+minio         a MinIO server
 mooncake      Mooncake's master, store nodes and clients
 command_line  the types of arguments, and the rows of tables
 

@@ -1,5 +1,6 @@
 """The child processes of the benchmarks: servers, and workers that answer requests line by line."""
 
+import ctypes
 import json
 import os
 import select
@@ -106,6 +107,14 @@ class Host:
             self.cleanup.enter_context(child)
             self.cleanup.callback(process.stop, stop)
         return process
+
+
+def cpu_clock(pid: int) -> int:
+    """Returns the clock of a process's CPU time, for `time.clock_gettime`."""
+    clock = ctypes.c_int()
+    if ctypes.CDLL(None).clock_getcpuclockid(pid, ctypes.byref(clock)):
+        raise ProcessLookupError(pid)
+    return clock.value
 
 
 def open_replies() -> TextIO:

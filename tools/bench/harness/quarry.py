@@ -8,6 +8,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
 
+from .paths import use_fabric
 from .processes import Host
 from .waits import TIMEOUT
 
@@ -21,6 +22,7 @@ QUARANTINE = 13
 
 def start_from_command(host: Host, program: str, folder: Path, *options: str) -> dict[str, Any]:
     """Runs `quarry up` with `options`. Returns its report, in which "cluster" is the cluster file."""
+    use_fabric()
     command = [program, "up", "--output=json", "--stop-on-eof", f"--dir={folder}", *options]
     return dict(json.loads(host.start("quarry", *command, stop="terminate", replies=True).read_line()))
 
@@ -29,6 +31,7 @@ def start_from_package(cleanup: ExitStack, folder: Path | None = None, **options
     """Calls `quarry_store.up` with `options`."""
     import quarry_store
 
+    use_fabric()
     return cleanup.enter_context(quarry_store.up(folder, **options))
 
 
@@ -50,6 +53,15 @@ def start_touched_cache(cleanup: ExitStack, memory_gib: int) -> Path:
         space.delete_many(keys)
         time.sleep(QUARANTINE)
     return cluster.file
+
+
+def empty_cache(cluster_file: Path) -> None:
+    """Removes all values of `NAMESPACE`, and waits until their memory can be granted again."""
+    import quarry_store
+
+    with quarry_store.connect(cluster_file) as client:
+        client.clear_namespace(NAMESPACE, timeout=TIMEOUT)
+    time.sleep(QUARANTINE)
 
 
 def limited_credentials(cluster_file: Path) -> Path:

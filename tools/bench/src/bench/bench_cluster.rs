@@ -5,7 +5,7 @@ use crate::{
     cluster::{ClusterHandle, ClusterSpec, Launcher},
     scratch::unique_name,
 };
-use quarry_client::{Client, Cluster, Key, Namespace, NamespaceSpec, Options};
+use quarry_client::{Client, Cluster, Key, LocalPath, Namespace, NamespaceSpec, Options};
 use quarry_tools_common::stderr;
 use std::{
     collections::BTreeMap,
@@ -82,10 +82,11 @@ impl BenchCluster {
         &mut *self.cluster
     }
 
-    /// Connects a new client with its own connections and caches.
+    /// Connects a new client with its own connections and caches. It uses the fabric, as the references do.
     pub(crate) async fn client(&self) -> Result<Client, BenchError> {
         let options = Options { timeout: OPERATION_TIMEOUT, ..Options::default() };
-        Ok(Client::connect(Cluster::from_file(self.cluster.cluster_file())?, options).await?)
+        let builder = Client::builder(Cluster::from_file(self.cluster.cluster_file())?);
+        Ok(builder.options(options).local_path(LocalPath::Off).connect().await?)
     }
 
     /// Creates a cache namespace.

@@ -1,7 +1,8 @@
 //! `quarry bench object`: objects and their uploads, against the fabric, the disk and a plain client of the origin.
 //!
-//! All cases share one cluster of two data nodes. A round moves `--object-size` bytes and then deletes them.
+//! Transfers and uploads share one cluster of two data nodes. A round moves `--object-size` bytes and then deletes them.
 
+mod calls;
 mod transfers;
 mod upload;
 
@@ -52,6 +53,9 @@ impl ObjectArgs {
 }
 
 pub(crate) async fn run(session: &mut Session) -> Result<(), BenchError> {
+    if session.wants_any(&calls::ROWS.map(str::to_owned)) {
+        Box::pin(calls::run(session)).await?;
+    }
     let transfers = session.wants_any(&transfers::ROWS.map(str::to_owned));
     let upload = session.wants(upload::ROW);
     if !transfers && !upload {

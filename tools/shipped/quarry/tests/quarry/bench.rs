@@ -119,7 +119,7 @@ fn bench_object_compares_with_its_references() {
     // A kernel may keep no CPU times.
     let cpu = rows.iter().filter(|row| row["unit"] == "CPU s/GiB" && row["value"].as_f64() > Some(0.0)).count();
     assert_eq!(cpu == 4, Path::new("/proc/self/schedstat").exists(), "{:?}", names(&rows));
-    assert_eq!((rows.len() - cpu, compared), (13, 13), "{:?}", names(&rows));
+    assert_eq!((rows.len() - cpu, compared), (18, 13), "{:?}", names(&rows));
 }
 
 #[test]
