@@ -494,7 +494,8 @@ async fn mutated_durable_requests_lose_no_page() {
     let after: v1::LocateReply = expect_reply(shard, "/quarry.v1.Durability/Locate", &locate).await;
     assert_eq!(after.items[0].journaled, before.items[0].journaled);
     let part: v1::PagePart = expect_reply(node, "/quarry.v1.Journal/ReadPage", &read).await;
-    assert_eq!(part.chunk, "value");
+    // Only a stream from the disk skips the bytes that the reader has. The mutants decide whether the page is staged.
+    assert_eq!((part.skipped, &part.chunk[..]), if part.skipped == 0 { (0, &b"value"[..]) } else { (2, &b"lue"[..]) });
     fixture.check().await;
 }
 
