@@ -89,7 +89,7 @@ class _ErrorLog:
         self.count += 1
         if self._warned_at is None or time.monotonic() - self._warned_at >= _WARNING_INTERVAL:
             self._warned_at = time.monotonic()
-            log_aside(logging.WARNING, "Quarry error, counted as a cache miss (%d so far): %s", self.count, error)
+            log_aside(logging.WARNING, "Quarry error, which only costs cache hits (%d so far): %s", self.count, error)
 
 
 class Job:

@@ -173,10 +173,10 @@ class _Spec(OffloadingSpec):
             chosen = layout.choose_layout(self, self.kv_cache_config, kv_caches)
             worker = Worker(self.extra_config["quarry"], chosen, kv_caches)
         _logger.info(
-            "Quarry, rank %d: a chunk has %d tokens, and here the values %s of up to %d KiB. The pool has %d MiB.",
+            "Quarry, rank %d: stores each chunk of %d tokens as %d values of up to %d KiB, through a pool of %d MiB.",
             self.config.parallel.rank,
             max(self.tokens_per_block) * self.blocks_per_chunk,
-            " ".join(chosen.shards),
+            len(chosen.shards),
             max(chosen.value_bytes) >> 10,
             len(worker.pool.memory) >> 20,
         )

@@ -36,6 +36,10 @@ _fork_guard = ForkGuard()
 class _StandardError(logging.Handler):
     """Takes no lock, because Python's exit would wait for that of a thread whose write is stuck."""
 
+    def __init__(self) -> None:
+        super().__init__()
+        self.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(message)s"))
+
     def createLock(self) -> None:
         self.lock = None
 
@@ -99,9 +103,7 @@ def _open() -> int:
     events, level = open_log(directives)
     _logger.setLevel(min(level, logging.WARNING))
     if not _logger.hasHandlers():
-        handler = _StandardError()
-        handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(message)s"))
-        _logger.addHandler(handler)
+        _logger.addHandler(_StandardError())
     return events
 
 

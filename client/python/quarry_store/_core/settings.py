@@ -60,7 +60,9 @@ def resolve(cluster: Location | None, **options: Unpack[Options]) -> Settings:
     """Applies the defaults, and the environment variables that the `quarry` command also reads."""
     cluster = cluster or os.environ.get("QUARRY_CLUSTER")
     if not cluster:
-        raise ConfigurationError("no cluster: pass a cluster file or a quarry:// URL, or set QUARRY_CLUSTER")
+        raise ConfigurationError(
+            "no cluster: set QUARRY_CLUSTER, or pass a cluster file or a quarry:// URL as `cluster`"
+        )
     credentials = options.get("credentials") or os.environ.get("QUARRY_CREDENTIALS")
     options["credentials"] = os.path.expanduser(credentials) if credentials else None
     return Settings(os.path.expanduser(cluster), **options)

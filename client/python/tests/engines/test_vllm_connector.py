@@ -6,6 +6,7 @@ The tests of keys, weights and LoRA adapters use it too.
 import copy
 import time
 from contextlib import AbstractContextManager, ExitStack
+from itertools import count
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock, patch
@@ -351,6 +352,19 @@ def test_a_handover_that_cannot_succeed_is_computed_and_counted(
         {"other_keys": 1, "error": 1},
     )
     eventually(lambda: "raise handover_wait" in caplog.text and "has other keys" in caplog.text)
+
+
+def test_a_handover_waits_for_no_stores_while_they_fail(own_cluster: LocalCluster, small: Start) -> None:
+    first, second = small(own_cluster, budget=1), small(own_cluster, handover_wait=600)
+    with frozen(nodes(own_cluster, "data")):
+        for number in range(2):
+            first.run(prompt(number, 8))
+        assert hand_over(first, second, prompt(2, 8)) == len(prompt(2, 8))
+    assert second.counted("handovers") == {"error": 1}
+
+    numbers = count(3)
+    eventually(lambda: hand_over(first, second, prompt(next(numbers), 8)) <= 2 * BLOCK_TOKENS)
+    assert not prefill(first, prompt(next(numbers), 8))["quarry_failing"]
 
 
 # Faults

@@ -11,7 +11,7 @@ import time
 from collections import Counter
 from collections.abc import Collection
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, get_args
 
 from vllm.v1.kv_offload.base import LookupResult, OffloadKey
 
@@ -32,7 +32,8 @@ _LOADS_MIN = 2
 _LOOKAHEAD_POOLS = 8
 _WARNING_INTERVAL = 60.0
 _ADVICE: dict[Result, str] = {
-    "timeout": "its chunks did not arrive in time. Check the prefill server's log, or raise handover_wait",
+    "timeout": "its chunks did not arrive in time. If the prefill server logs no error, raise handover_wait",
+    "error": "a lookup or the prefill server's stores have failed. Both servers' logs have the cause",
     "other_keys": "the prefill server has other keys. Compare the servers' lines with 'sharing as'",
 }
 
@@ -56,6 +57,8 @@ class Admission:
         self._config = config
         self._lookups = lookups
         self._counters = counters
+        for result in get_args(Result):
+            counters.add(HANDOVERS, result, amount=0)
         self._pool_rows = pool_rows
         self._head_chunks = max(HEAD_CHUNKS // shards, _HEAD_CHUNKS_MIN)
         self._chunk_tokens: int = max(it.tokens_per_chunk for it in config.kv_group_configs)
@@ -174,7 +177,7 @@ class Admission:
 
         if not handover.has_keys(wait.prefix):
             self._end_handover(prompt, "other_keys")
-        elif any(it.has_failed for it in wait.answers.values()):
+        elif handover.is_failing or any(it.has_failed for it in wait.answers.values()):
             self._end_handover(prompt, "error")
         elif not handover.keeps_waiting(time.monotonic(), len(wait.hits()), self._settings.handover_wait):
             self._end_handover(prompt, "timeout")
@@ -195,7 +198,7 @@ class Admission:
         self._counters.add(HANDOVERS, result)
         if result in _ADVICE and (self._warned_at is None or time.monotonic() - self._warned_at > _WARNING_INTERVAL):
             self._warned_at = time.monotonic()
-            log_aside(logging.WARNING, "This server computes a prompt that was handed over: %s.", _ADVICE[result])
+            log_aside(logging.WARNING, "Quarry could not hand a prompt over, so it is computed: %s.", _ADVICE[result])
 
 
 def unused_hits(wait: Wait, *, is_running: bool) -> Counter[UnusedCause]:

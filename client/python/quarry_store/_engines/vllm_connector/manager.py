@@ -142,7 +142,7 @@ class Manager(OffloadingManager):
             return None
         limit = get_max_offload_tokens(params)
         tokens = request.num_prompt_tokens if limit is None else min(request.num_prompt_tokens, limit)
-        return promise(tokens, self.keys.prefix(request.request_id))
+        return promise(tokens, self.keys.prefix(request.request_id), is_failing=self._stores.are_failing)
 
     # The calls of vLLM's own scheduler for offloading.
 

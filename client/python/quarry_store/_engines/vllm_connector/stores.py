@@ -16,6 +16,9 @@ from ..vllm_lookups import Asker, Lookups
 from ..vllm_search import STEP_SEARCH_CHUNKS
 from .prompt import Prompt
 
+# One failed store says little about the next.
+_FAILURES_MIN = 2
+
 
 class Stores:
     """`config` is vLLM's `SchedulerOffloadConfig`."""
@@ -27,6 +30,11 @@ class Stores:
         self._recent = RecentNames(REFRESH_SECONDS)
         self._running: dict[OffloadKey, bytes] = {}
         self._asked_chunks = 0
+        self._failures_in_a_row = 0
+
+    @property
+    def are_failing(self) -> bool:
+        return self._failures_in_a_row >= _FAILURES_MIN
 
     def select(
         self, prompt: Prompt, prefix: bytes, offered: Collection[OffloadKey], *, may_retry: bool
@@ -57,6 +65,7 @@ class Stores:
 
     def finish(self, keys: Iterable[OffloadKey], *, is_stored: bool) -> None:
         names = [self._running.pop(key) for key in keys if key in self._running]
+        self._failures_in_a_row = 0 if is_stored else self._failures_in_a_row + 1
         if is_stored:
             self.note_present(names)
 

@@ -44,6 +44,7 @@ class Worker(OffloadingWorker):
         self.client = settings.connect()
         self.client.register(self.pool.memory)
         self.counters = Counters(self.client.namespace, self.client.stats)
+        self.counters.add(DROPPED, amount=0)
 
         self._shards = [it.encode() for it in layout.shards]
         self._piece_chunks = max(min(_PIECE_BYTES // layout.row_bytes, self.pool.rows // 4), 1)
