@@ -186,7 +186,7 @@ async fn print_text(cluster: &LocalCluster, file: &Path, gateway: Option<&LocalG
     }
     line("\nThe cluster is ready. In another terminal:\n")?;
     line(format_args!("  export QUARRY_CLUSTER={} QUARRY_NAMESPACE=kv", shell_word(file)))?;
-    line(format_args!("  quarry namespace create kv --copies {}", cluster.data_nodes().len().min(2)))?;
+    line("  quarry namespace create kv --copies 1")?;
     line("  echo hello | quarry put greeting && quarry get greeting\n")?;
     if let Some(gateway) = gateway {
         line(gateway.text())?;
