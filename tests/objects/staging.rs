@@ -90,6 +90,24 @@ async fn eight_readers_share_one_read_of_the_disk_and_get_their_bytes_by_rdma() 
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn consecutive_short_reads_load_only_their_first_pages() {
+    const LONG: usize = (PAGES + 2) * PAGE;
+    let (rig, site) = start(&[]).await;
+    site.put_manual("key", LONG).await;
+    let (client, objects) = reader(&rig, &site).await;
+    let (object, bytes) = (objects.open("key").await.unwrap().unwrap(), content("key", LONG));
+    let mut resolves = Vec::new();
+    for start in (0..LONG).step_by(PAGE / 2) {
+        let end = start + PAGE / 2;
+        assert!(object.read(start as u64..end as u64).await.unwrap() == bytes[start..end]);
+        resolves.push(client.stats().control_calls.get("Resolve").copied());
+    }
+    // Only a resolve loads a page.
+    let after_eight_pages = resolves[2 * (PAGES - 1) - 1];
+    assert!(after_eight_pages.is_some() && resolves.last() == Some(&after_eight_pages), "{resolves:?}");
+}
+
 /// Changes the byte at `offset` of an object's only page in a node's journal. Returns whether the node has the page.
 fn damage(rig: &Rig, node: Member, page: &[u8], offset: usize) -> bool {
     fs::read_dir(rig.cluster.member_dir(node).join("data/journal")).unwrap().any(|entry| {

@@ -19,10 +19,11 @@ use std::{collections::BTreeMap, ops::Range};
 pub(crate) async fn read(
     reader: &PageReader,
     range: Range<u64>,
+    access: Access,
     buffer: &mut Option<Buffer>,
 ) -> Result<usize, ObjectError> {
     let limit = reader.objects.limit()?;
-    let mut plan = ReadPlan::new(reader.layout.clone(), range.clone(), Access::Fresh, false);
+    let mut plan = ReadPlan::new(reader.layout.clone(), range.clone(), access, false);
     let reads_all_pages = plan.pages == (0..reader.layout.pages());
     // A read of all pages sums their CRCs itself, to verify the object's checksum. Others add to the reader's sum.
     let mut tally = if reads_all_pages { Some(Tally::default()) } else { None };

@@ -1,6 +1,12 @@
 //! `Object`, which `Objects::open` returns. An application reads ranges of one version through it.
 
-use super::{direct, page_reader::PageReader, plan::ReadPlan, stream::ObjectStream, tally::Tally};
+use super::{
+    direct,
+    page_reader::PageReader,
+    plan::{ReadPlan, Streak},
+    stream::ObjectStream,
+    tally::Tally,
+};
 use crate::{
     endpoints::buffers::Buffer,
     objects::{error::ObjectError, types::ObjectStat},
@@ -21,6 +27,7 @@ use std::{fmt, mem, ops::Range, sync::Arc};
 pub struct Object {
     reader: Arc<PageReader>,
     rest: Arc<Mutex<PageRest>>,
+    streak: Arc<Mutex<Streak>>,
 }
 
 /// The unread end of the page in which the last read stopped. It serves small sequential reads.
@@ -33,7 +40,7 @@ struct PageRest {
 
 impl Object {
     pub(crate) fn new(reader: PageReader) -> Self {
-        Self { reader: Arc::new(reader), rest: Arc::default() }
+        Self { reader: Arc::new(reader), rest: Arc::default(), streak: Arc::default() }
     }
 
     /// The object's metadata when it was opened.
@@ -80,16 +87,17 @@ impl Object {
             return (buffer, result);
         }
         let mut buffer = Some(buffer);
-        let result = objects.call("read_object", Box::pin(direct::read(&self.reader, range, &mut buffer))).await;
+        let access = self.streak.lock().extend(&range, Access::Fresh);
+        let read = Box::pin(direct::read(&self.reader, range, access, &mut buffer));
+        let result = objects.call("read_object", read).await;
         (buffer.expect("a read returns its buffer"), result)
     }
 
     /// Streams a range. The stream reads a few pages ahead, so it needs little memory for a range of any size.
     pub fn stream(&self, range: Range<u64>) -> ObjectStream {
-        ObjectStream::new(
-            Arc::clone(&self.reader),
-            ReadPlan::new(self.reader.layout.clone(), self.clamp(range), Access::Fresh, false),
-        )
+        let range = self.clamp(range);
+        let access = self.streak.lock().extend(&range, Access::Fresh);
+        ObjectStream::new(Arc::clone(&self.reader), ReadPlan::new(self.reader.layout.clone(), range, access, false))
     }
 
     pub(crate) async fn collect(&self, range: Range<u64>, access: Access) -> Result<Bytes, ObjectError> {
@@ -115,6 +123,7 @@ impl Object {
         access: Access,
         mut take: impl FnMut(Bytes),
     ) -> Result<(), ObjectError> {
+        let access = self.streak.lock().extend(&range, access);
         if let Some(chunk) = self.take_rest(&range) {
             range.start += chunk.len() as u64;
             take(chunk);

@@ -1,10 +1,13 @@
 //! Cuts a read of an object into requests for pages, and lets the pages of a scan share their `Locate` calls.
 //!
-//! A *scan* is a long read. It reads from the journals, so that it evicts nothing from memory. `Locate` asks the shard
-//! which data nodes hold some pages.
+//! A *scan* is a long read, or a long streak of short ones. It reads from the journals, so that it evicts nothing from
+//! memory. `Locate` asks the shard which data nodes hold some pages.
 
 use crate::read::{Access, Located};
-use quarry_wire::{limits::STREAMED_BYTES_MAX, object::PageMap};
+use quarry_wire::{
+    limits::STREAMED_BYTES_MAX,
+    object::{PAGE_PAYLOAD_BYTES, PageMap},
+};
 use std::{ops::Range, sync::Arc};
 use tokio::sync::OnceCell;
 
@@ -43,6 +46,18 @@ pub(crate) struct PageRequest {
 pub(crate) struct PageGroup {
     pub(crate) pages: Range<u32>,
     pub(crate) located: OnceCell<Vec<Option<Located>>>,
+}
+
+/// The bytes that the latest reads of an object have covered, each from the end of the one before.
+#[derive(Debug, Default)]
+pub(super) struct Streak(Range<u64>);
+
+impl Streak {
+    /// Adds the read of `range`. Returns its `access`, unless the streak has become a scan.
+    pub(super) fn extend(&mut self, range: &Range<u64>, access: Access) -> Access {
+        self.0 = if range.start == self.0.end { self.0.start..range.end } else { range.clone() };
+        if self.0.end - self.0.start > SCAN_PAGES as u64 * PAGE_PAYLOAD_BYTES { Access::Scan } else { access }
+    }
 }
 
 impl ReadPlan {
@@ -91,6 +106,14 @@ mod tests {
         assert_eq!(parts(plan(PAGE - 3..3 * PAGE - 1, false)), expected);
         assert_eq!(parts(plan(40 * PAGE..40 * PAGE + 1, false)), [(0..1, false)]);
         assert_eq!(parts(plan(5..9, true)), [(5..9, false)]);
+    }
+
+    #[test]
+    fn short_reads_become_a_scan_until_one_leaves_their_streak() {
+        let mut streak = Streak::default();
+        let reads = [PAGE..5 * PAGE, 5 * PAGE..9 * PAGE, 9 * PAGE..9 * PAGE + 1, 9 * PAGE + 2..10 * PAGE];
+        let are_scans = reads.map(|range| streak.extend(&range, Access::Fresh) == Access::Scan);
+        assert_eq!(are_scans, [false, false, true, false]);
     }
 
     #[test]
