@@ -1,5 +1,6 @@
 """fsspec and PyTorch's distributed checkpoints. pyarrow's file system is MinIO's client for Parquet and checkpoints."""
 
+import io
 import shutil
 import warnings
 from functools import partial
@@ -14,6 +15,7 @@ from .rig import KIB, MIB, Rig, small_items, uncache
 FILES = 1000
 COLUMNS = 32
 ROWS_PER_GROUP = 1 << 14
+READ_BUFFER_BYTES = 4 * MIB
 # The number and size of the tensors, and the rivals.
 CHECKPOINTS = {
     "16KiB": (5000, 16 * KIB, ["files"]),
@@ -75,7 +77,13 @@ def checkpoints(rig: Rig) -> None:
     from fsspec import register_implementation
     from fsspec.implementations.arrow import ArrowFSWrapper
 
+    def open_file(files: Any, path: str, mode: str = "rb", **options: Any) -> Any:
+        file = ArrowFSWrapper._open(files, path, mode, **options)
+        # Without a buffer, each of the many short reads of `torch.load` would be a request.
+        return io.BufferedReader(file, READ_BUFFER_BYTES) if mode == "rb" else file
+
     members = {
+        "_open": open_file,
         "__init__": lambda self: ArrowFSWrapper.__init__(self, _minio_files(rig)),
         "_strip_protocol": staticmethod(lambda path: str(path).removeprefix("minio://")),
     }
