@@ -3,7 +3,7 @@
 use quarry_client::PutMode;
 use quarry_proto::v1;
 use quarry_tests::{
-    Signal, TestCluster, calls,
+    TestCluster, calls,
     cluster::{SHARD, create_namespace},
     raw::{GrantParams, RawWriter},
     rounds::rounds,
@@ -61,7 +61,7 @@ async fn deposed_leader_serves_no_stale_read_and_its_leases_hold() {
             (lease > Duration::from_secs(1)).then_some((sent, lease))
         })
         .await;
-        cluster.kill(leader, Signal::STOP).await.unwrap();
+        cluster.pause(leader).await.unwrap();
         let stopped = Instant::now();
         // These requests wait in the socket until the leader resumes.
         let address = cluster.address(leader);

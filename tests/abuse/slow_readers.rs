@@ -117,7 +117,7 @@ impl ReadSpec {
         let node = cluster.pid(MEMBER).unwrap();
         eventually(REUSED_WITHIN, "a reader is stopped during the transfer", async || {
             let unread = || sockets::of(node).iter().map(|socket| socket.unread).sum::<u64>();
-            cluster.kill(MEMBER, Signal::STOP).await.unwrap();
+            cluster.pause(MEMBER).await.unwrap();
             let before = unread();
             victim.send(&self.command(0)).await;
             victim.wait_for("reading").await;

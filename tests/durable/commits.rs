@@ -132,7 +132,7 @@ async fn a_patient_commit_keeps_its_frame_while_a_holder_is_silent() {
     let mut coordinator = calls::data_node(raw.address(FIRST.node())).await.unwrap();
 
     // Without patience, the holder would be excluded after 3 s.
-    cluster.kill(SECOND, Signal::STOP).await.unwrap();
+    cluster.pause(SECOND).await.unwrap();
     let resume = async {
         tokio::time::sleep(Duration::from_secs(4)).await;
         cluster.kill(SECOND, Signal::CONT).await.unwrap();

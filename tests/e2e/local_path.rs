@@ -62,7 +62,7 @@ async fn large_transfers_of_unlimited_clients_take_the_pipes_and_outlast_faults(
     assert!(values.get("key-1").await.unwrap().unwrap().bytes == pattern(1, LARGE));
     soon("the path opens again after a rotation", is_local).await;
 
-    cluster.kill(NODE, Signal::STOP).await.unwrap();
+    cluster.pause(NODE).await.unwrap();
     let deadline = Instant::now() + Duration::from_millis(300);
     with_deadline(deadline, values.get("key-1")).await.unwrap_err();
     cluster.kill(NODE, Signal::CONT).await.unwrap();

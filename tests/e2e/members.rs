@@ -52,7 +52,7 @@ async fn an_operator_adds_removes_and_replaces_meta_nodes_while_a_client_writes(
     assert_eq!(done["state"], "done");
     assert_eq!(members(&cluster, "voter").await, [1, 2, 3, 4]);
     // A hung member must use up only a small part of the command's timeout.
-    cluster.kill(Member::Meta(2), Signal::STOP).await.unwrap();
+    cluster.pause(Member::Meta(2)).await.unwrap();
     let last = cluster.raft_admin(&["member", "remove", "77", "--timeout", "3s"]).await;
     assert!(last.code == Some(3) && last.stderr.contains("is not a member"), "{last:?}");
     cluster.change_members(&["member", "remove", "1", "--timeout", "3s"]).await;

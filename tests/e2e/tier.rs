@@ -116,7 +116,7 @@ async fn an_overloaded_node_serves_a_waiting_caller_and_drops_the_loads_of_those
     assert_return(&values, 0..1, 1_000_000).await;
 
     // The loads of both callers queue up while the node is frozen.
-    cluster.kill(node, Signal::STOP).await.unwrap();
+    cluster.pause(node).await.unwrap();
     for numbers in [1..110, 110..112] {
         let keys = Vec::from_iter(numbers.map(key));
         let late = with_deadline(Instant::now() + Duration::from_secs(1), values.get_many(&keys)).await;

@@ -50,7 +50,7 @@ async fn read_slowly(rig: &Rig, objects: &[Object]) {
 
 /// Silences the node for over a timeout, as a full link can. Only the client whose reads have `queued` waits for it.
 async fn read_through_a_stall(rig: &mut Rig, queued: &Object, idle: &Object) {
-    rig.cluster.kill(FIRST, Signal::STOP).await.unwrap();
+    rig.cluster.pause(FIRST).await.unwrap();
     let stall = async {
         idle.read(0..u64::MAX).await.map(drop).unwrap_err();
         sleep(TIMEOUT / 8).await;

@@ -6,7 +6,7 @@ use crate::{
     store::Backend,
 };
 use quarry_client::{Key, ObjectError, PutItem, UploadMode, with_deadline};
-use quarry_tests::{LocalSpec, Signal, cluster::create_namespace, eventually};
+use quarry_tests::{LocalSpec, cluster::create_namespace, eventually};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -77,7 +77,7 @@ async fn a_leader_without_a_majority_answers_no_get_and_a_deposed_one_hides_no_p
     let leader = rig.leader().await;
     let followers = Vec::from_iter(rig.cluster.metas().into_iter().filter(|meta| *meta != leader));
     for follower in &followers {
-        rig.cluster.kill(*follower, Signal::STOP).await.unwrap();
+        rig.cluster.pause(*follower).await.unwrap();
     }
     let get = Box::pin(site.objects.get("replaced"));
     assert_fails!(with_deadline(Instant::now() + Duration::from_millis(200), get).await, ObjectError::Call(_));
@@ -87,7 +87,7 @@ async fn a_leader_without_a_majority_answers_no_get_and_a_deposed_one_hides_no_p
     site.assert_reads("replaced", SMALL).await;
 
     let leader = rig.leader().await;
-    rig.cluster.kill(leader, Signal::STOP).await.unwrap();
+    rig.cluster.pause(leader).await.unwrap();
     writer.put("replaced", "new").await.unwrap();
     writer.delete("deleted").await.unwrap();
     // The reader knows only the old leader, at which its calls wait.
