@@ -31,10 +31,10 @@ limited() {
     step limited-verbs tools/test-verbs --built values::both_classes values::a_limited_engine
 }
 
-# The suites of clusters, with every transfer on the local path.
+# The suites of clusters with every transfer on the local path, but for the tests that watch or block the fabric's ports.
 local_path() {
-    local suite
-    for suite in e2e faults abuse durable objects; do step "local-$suite" tools/suites run "$suite"; done
+    local suite skips=(--skip={a_data_node_listens_only_in_,puts_and_gets_use_every_rail_,blocked_fabric_fails_only_,a_bad_path_costs_only_})
+    for suite in e2e faults abuse durable objects; do step "local-$suite" tools/suites run "$suite" "${skips[@]}"; done
     step local-python tools/test-python --installed tests/test_{values,objects,blocks,buffers,asyncio}.py tests/engines
 }
 

@@ -73,8 +73,10 @@ impl PipeServer {
     /// If the file cannot be created, or is in use.
     pub fn at_path(path: &Path, group: Option<UserGroup>) -> io::Result<Self> {
         let path = std::path::absolute(path)?;
-        let is_socket = fs::symlink_metadata(&path).is_ok_and(|file| file.file_type().is_socket());
-        if is_socket && net::UnixStream::connect(&path).is_err_and(|it| it.kind() == ErrorKind::ConnectionRefused) {
+        if fs::symlink_metadata(&path).is_ok_and(|file| !file.file_type().is_socket()) {
+            return Err(io::Error::new(ErrorKind::AlreadyExists, "it exists, and is not a socket"));
+        }
+        if net::UnixStream::connect(&path).is_err_and(|it| it.kind() == ErrorKind::ConnectionRefused) {
             fs::remove_file(&path)?;
         }
         let listener = net::UnixListener::bind(&path)?;

@@ -205,5 +205,5 @@ fn a_server_replaces_only_a_socket_on_which_nobody_listens() {
     drop(first);
     PipeServer::at_path(&socket, None).unwrap();
     std::fs::write(&file, "kept").unwrap();
-    assert!(PipeServer::at_path(&file, None).is_err() && file.is_file());
+    assert!(PipeServer::at_path(&file, None).unwrap_err().to_string().contains("not a socket") && file.is_file());
 }

@@ -31,6 +31,7 @@ Environment:
   QUARRY_NAMESPACE           namespace of put, get, cat, stat, exists, ls, rm and persist
   QUARRY_HOST, QUARRY_ZONE   where a client runs, as in the data nodes' labels; it reads the nearest copy
   QUARRY_PLACEMENT           host puts the first copy of each value on QUARRY_HOST; by default spread
+  QUARRY_LOCAL_PATH          off keeps transfers with a data node on this host on the fabric; by default auto
   QUARRY_CONGESTION_CONTROL  TCP congestion control of the fabric, for example reno; by default the host's
   QUARRY_LIBFABRIC           host uses the host's libfabric instead of the one that a release brings
   QUARRY_LOG                 what is logged to stderr, for example info or quarry_meta=debug; without it

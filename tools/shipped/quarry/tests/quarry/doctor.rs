@@ -65,6 +65,9 @@ async fn doctor_checks_every_node_and_names_a_dead_one() {
     assert_eq!(credentials["state"], "warn", "development credentials get a warning: {report}");
     assert!(of(&report, "meta node")[0]["found"].as_str().unwrap().contains("leads the directory"), "{report}");
 
+    let misspelt = quarry().arg("doctor").args(named).env("QUARRY_LOCAL_PATH", "of").output().unwrap();
+    assert!(code(&misspelt) == 1 && text(&misspelt.stdout).contains("QUARRY_LOCAL_PATH must be"), "{misspelt:?}");
+
     let limited = dir.path().join("limited.pem");
     let mut keys = quarry();
     keys.args(["keys", "client", "--role", "reader", "--name", "team", "--namespace", "absent", "--root"]);

@@ -35,6 +35,8 @@ async fn sync_completes_a_folder_and_deletes_only_after_everything_else_has_succ
     let up = "sync run quarry://saved/r --exclude *.log --wait-origin";
     let planned = ["a", "old", "sub/b"].map(|name| format!("quarry://saved/r/{name}: would be copied"));
     assert_eq!(run(&format!("{up} --dry-run"), 0), planned);
+    let summary = text(&saved.run(&format!("{up} --dry-run --verbose --timeout 100s"), 0).stderr);
+    assert!(summary.contains("4 of 4 keys (1 there already)"), "{summary}");
     assert_eq!(run(up, 0).len(), 3);
     let listed = ["5 TIME r/a", "5 TIME r/old", "folder r/sub/", "5 TIME r/twin", "15 bytes in 3 keys, and 1 folder"];
     assert_eq!(run("ls quarry://saved/r/", 0), listed);

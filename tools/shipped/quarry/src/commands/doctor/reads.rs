@@ -5,11 +5,11 @@
 use super::finding::Finding;
 use futures::{TryFutureExt as _, future::join_all};
 use quarry_admin::{regions, regions::Known};
-use quarry_client::{Client, Cluster, LocalPathProbe, Options, PathError, PathProbe, RailProbe};
+use quarry_client::{Client, Cluster, ConnectError, LocalPathProbe, Options, PathError, PathProbe, RailProbe};
 use quarry_fabric::FabricAddress;
 use quarry_tools_common::output::plural;
 use quarry_trust::{Names, Trust};
-use std::{collections::BTreeMap, io::ErrorKind, net::SocketAddr, time::Duration};
+use std::{collections::BTreeMap, fmt::Display, io::ErrorKind, net::SocketAddr, time::Duration};
 use tokio::net::TcpStream;
 
 const CHECK: &str = "fabric read";
@@ -31,7 +31,7 @@ enum Evidence {
 pub(super) async fn check(cluster: &Cluster, trust: &Trust, timeout: Duration) -> Vec<Finding> {
     let (known, probes, rails, local) = match probe(cluster, trust, timeout).await {
         Ok(found) => found,
-        Err(why) => return vec![Finding::warn(CHECK, format!("skipped: {why}"), "fix that, and the other findings")],
+        Err(finding) => return vec![finding],
     };
     let failures = join_all(probes.iter().map(|probe| failure(&known, probe, timeout))).await;
     let times = probes.iter().filter_map(|probe| probe.outcome.as_ref().ok());
@@ -107,19 +107,25 @@ async fn probe(
     cluster: &Cluster,
     trust: &Trust,
     timeout: Duration,
-) -> Result<(Known, Vec<PathProbe>, Vec<RailProbe>, Vec<LocalPathProbe>), String> {
+) -> Result<(Known, Vec<PathProbe>, Vec<RailProbe>, Vec<LocalPathProbe>), Finding> {
     // A client's timeout includes its DNS lookups, so it gets extra time. If the meta nodes do not answer, the request
     // for the regions still fails after `timeout`.
     let options = Options { timeout: timeout + Names::LOOKUP_MAX, ..Options::default() };
     let (known, client) = tokio::try_join!(
-        regions::known(trust, &cluster.metas, timeout).map_err(|error| error.to_string()),
-        Client::connect(cluster.clone(), options).map_err(|error| error.to_string()),
+        regions::known(trust, &cluster.metas, timeout).map_err(skipped),
+        Client::connect(cluster.clone(), options).map_err(|error| match error {
+            ConnectError::Option { .. } => Finding::fail(CHECK, error, "correct it, or no client here can connect"),
+            error => skipped(error),
+        }),
     )?;
     let limit = probe_limit(known.nodes.iter().filter(|node| node.alive).count(), timeout);
-    let paths = client.probe_paths(limit).await.map_err(|error| error.to_string())?;
-    let (rails, local) =
-        tokio::try_join!(client.probe_rails(limit), client.probe_local_paths()).map_err(|error| error.to_string())?;
+    let paths = client.probe_paths(limit).await.map_err(skipped)?;
+    let (rails, local) = tokio::try_join!(client.probe_rails(limit), client.probe_local_paths()).map_err(skipped)?;
     Ok((known, paths, rails, local))
+}
+
+fn skipped(why: impl Display) -> Finding {
+    Finding::warn(CHECK, format!("skipped: {why}"), "fix that, and the other findings")
 }
 
 /// Divides `timeout` among the probes that run one after another, because all nodes may be unreachable.

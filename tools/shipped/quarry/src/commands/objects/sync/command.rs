@@ -225,12 +225,14 @@ impl SyncCommand<'_> {
         let markers = Markers::find(&mut jobs, &places, self.format).await;
         drop(places);
         let mut watches = Watches::default();
+        let mut progress = Progress::new(&transfer.watch, self.format, count_keys(&jobs));
         if *dry_run {
             transfers.dry_run = true;
             for (index, (job, name)) in take(&mut jobs).into_iter().zip(take(&mut names)).enumerate() {
                 if index < new && job.plan.is_ok() {
                     line(self.would_copy(&name))?;
                     tally.record_success();
+                    progress.add(0);
                 } else {
                     jobs.push(job);
                     names.push(name);
@@ -264,7 +266,6 @@ impl SyncCommand<'_> {
             cleared.map_err(|failure| failure.about(|why| format!("a file or folder stays in its way: {why}")))
         };
         let blocked = if *dry_run { None } else { Some(Blocked { jobs: blocked, clear: Box::pin(clear) }) };
-        let progress = Progress::new(&transfer.watch, self.format, count_keys(&jobs));
         transfers.copy_all(self.client, jobs, blocked, progress, tally, row).await?;
         Ok(watches)
     }
