@@ -51,6 +51,8 @@ mod tier;
 #[cfg(test)]
 mod voter;
 #[cfg(test)]
+mod weights;
+#[cfg(test)]
 mod zeroing;
 
 use std::{collections::HashSet, hash::Hash};
