@@ -22,14 +22,15 @@
 //!
 //! | layer | modules | role |
 //! | --- | --- | --- |
-//! | handles | `client`, `namespace`, `objects`, `blocks` | the public API; `shared` owns the layers below |
+//! | handles | `client`, `namespace`, `objects`, `blocks`, `weights` | the public API; `shared` owns the layers below |
 //! | data paths | `read`, `write` | descriptors, leases and checks; slabs, frames and commits |
 //! | transports | `session`, `endpoints` | requests to the cluster; one-sided operations on the fabric |
 //!
 //! A durable value without a readable copy in memory is streamed from a holder's journal by RPC, with the same checks.
 //!
 //! [`Objects`] stores byte strings of up to 1 TiB as pages, which are durable values, and reads through to an origin.
-//! [`blocks`] is the KV cache of inference engines, on top of a cache namespace.
+//! [`blocks`] is the KV cache of inference engines, on top of a cache namespace. [`weights`] takes the
+//! versions of a model from a trainer to its servers.
 #![warn(missing_docs)]
 
 pub mod blocks;
@@ -48,6 +49,7 @@ mod session;
 mod shared;
 mod stats;
 mod types;
+pub mod weights;
 mod write;
 
 // Makes an `async fn` return a boxed future. It is then compiled here, and not again in each crate that awaits it.

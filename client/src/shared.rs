@@ -19,7 +19,8 @@ use crate::{
 };
 use parking_lot::Mutex;
 use quarry_fabric::{FabricError, Pool};
-use std::{sync::Arc, time::Duration};
+use quarry_wire::ids::NamespaceId;
+use std::{collections::HashSet, sync::Arc, time::Duration};
 use tokio::{runtime::Handle, time::Instant};
 
 /// Grace period for background tasks when the client is dropped, or is closed after its overall deadline.
@@ -34,6 +35,8 @@ pub(crate) struct Shared {
     pub(crate) reader: Reader,
     pub(crate) writer: Arc<Writer>,
     pub(crate) objects: Resources,
+    /// The models whose trainer this client is or was.
+    pub(crate) claimed_models: Mutex<HashSet<(NamespaceId, String)>>,
     /// Runs the cleanup of handles that are dropped outside a runtime.
     pub(crate) runtime: Handle,
 }
@@ -63,7 +66,8 @@ impl Shared {
         let reader = Reader::new(&session, &endpoints, &cache, read_window, values);
         let writer = Arc::new(Writer::new(&session, &endpoints, &cache, write_window));
         let objects = Resources::new(options.window_bytes);
-        Ok(Self { session, endpoints, cache, reader, writer, objects, runtime: Handle::current() })
+        let claimed_models = Mutex::default();
+        Ok(Self { session, endpoints, cache, reader, writer, objects, claimed_models, runtime: Handle::current() })
     }
 
     /// Shuts the client down. Returns how many background tasks did not finish in time.

@@ -756,6 +756,25 @@ async fn mutated_origin_requests_neither_replace_nor_delete_an_object() {
     fixture.check().await;
 }
 
+#[tokio::test]
+async fn mutated_requests_about_heads_harm_nothing() {
+    let fixture = Fixture::start().await;
+    let (seed, directory) = (&mut Seed::draw(), &fixture.leader(DIRECTORY).await);
+    let spec = quarry_client::NamespaceSpec { copies: 1, ..quarry_client::NamespaceSpec::durable("models") };
+    let namespace = fixture.cluster.client().await.create_namespace(spec).await.unwrap().info().id.0;
+    let name = "model".to_owned();
+    let swap = v1::SwapHeadRequest { namespace, name: name.clone(), expected: 0, content: "head".into() };
+    send_with_mutants(directory, "/quarry.v1.Heads/SwapHead", &swap, seed).await;
+    let reader = Some(v1::HeadReader { version: 7, server: "server".into(), step: 1, error: "none".into() });
+    let owner = vec![1; 16].into();
+    let watch = v1::WatchHeadRequest { namespace, name: name.clone(), known: 1, wait_ms: 1, owner, number: 1, reader };
+    send_with_mutants(directory, "/quarry.v1.Heads/WatchHead", &watch, seed).await;
+    send_with_mutants(directory, "/quarry.v1.Heads/ListHeads", &v1::ListHeadsRequest { namespace }, seed).await;
+    send_with_mutants(directory, "/quarry.v1.Heads/ListReaders", &v1::ListReadersRequest { namespace, name }, seed)
+        .await;
+    fixture.check().await;
+}
+
 /// A rotation names the key that it replaces, so only one of all these requests adds a key.
 #[tokio::test]
 async fn mutated_rotations_add_one_data_key_and_lose_nothing() {

@@ -234,6 +234,18 @@ impl Scene {
         };
         listener.make("Lookup", lookup.clone()).await;
         listener.make("LookupShards", v1::LookupShardsRequest { items: vec![lookup] }).await;
+        let name = "model".to_owned();
+        listener
+            .make("SwapHead", v1::SwapHeadRequest { namespace, name: name.clone(), expected: 0, content: "h".into() })
+            .await;
+        listener
+            .make(
+                "WatchHead",
+                v1::WatchHeadRequest { namespace, name: name.clone(), owner: owner.clone(), ..Default::default() },
+            )
+            .await;
+        listener.make("ListReaders", v1::ListReadersRequest { namespace, name }).await;
+        listener.make("ListHeads", v1::ListHeadsRequest { namespace }).await;
         listener.make("ReportPaths", v1::ReportPathsRequest { writer: owner, ..Default::default() }).await;
         listener.make("ReleaseTickets", v1::ReleaseTicketsRequest { tickets: vec![1] }).await;
         listener.make("ReportRead", v1::ReportReadRequest { bytes: 1, took_ms: 1, budget_ms: 1_000 }).await;

@@ -7,8 +7,8 @@ use tonic_prost_build::FileDescriptorSet;
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");
-    let files =
-        ["quarry", "objects", "namespaces", "encryption", "multiplex"].map(|name| format!("proto/{name}.proto"));
+    let files = ["quarry", "objects", "namespaces", "heads", "encryption", "multiplex"]
+        .map(|name| format!("proto/{name}.proto"));
     let descriptors = protox::compile(files, ["proto"])?;
     fs::write(Path::new(&env::var("OUT_DIR")?).join("services.rs"), services(&descriptors))?;
     let pool = DescriptorPool::from_file_descriptor_set(descriptors.clone())?;

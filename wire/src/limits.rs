@@ -110,6 +110,23 @@ pub const PROVIDER_NAME_BYTES_MAX: usize = 16;
 pub const LABEL_BYTES_MAX: usize = 64;
 /// Longest namespace name, in bytes.
 pub const NAMESPACE_NAME_BYTES_MAX: usize = 64;
+/// Maximum length of a head's name, which is that of its model.
+pub const HEAD_NAME_BYTES_MAX: usize = 128;
+/// Maximum content of a head.
+pub const HEAD_BYTES_MAX: usize = 2048;
+/// Maximum heads of one namespace.
+pub const HEADS_PER_NAMESPACE_MAX: usize = 1024;
+/// Maximum holds and servers of all heads of one namespace.
+pub const READERS_PER_NAMESPACE_MAX: usize = 12_000;
+/// Maximum length of the name under which a server reports.
+pub const SERVER_NAME_BYTES_MAX: usize = 100;
+/// Maximum length of the error that a server reports.
+pub const READER_ERROR_BYTES_MAX: usize = 200;
+/// How long the directory's leader remembers a reader of a head that does not renew its entry.
+pub const READER_TTL: Duration = Duration::from_secs(15);
+// One reply lists all readers of a head. An entry has at most 32 further bytes.
+const _: () =
+    assert!(READERS_PER_NAMESPACE_MAX * (SERVER_NAME_BYTES_MAX + READER_ERROR_BYTES_MAX + 32) < MESSAGE_BYTES_MAX);
 /// The oldest protocol version that this build supports. Every release up to 0.4.0 has only version 1.
 pub const PROTOCOL_MIN: u32 = 1;
 /// The newest protocol version that this build supports.

@@ -14,7 +14,7 @@ pub enum BlockError {
     #[error(transparent)]
     Namespace(#[from] NamespaceError),
     /// The namespace is not a cache.
-    #[error("the namespace {name:?} is durable and would never evict blocks: use class cache")]
+    #[error("the namespace {name:?} is durable or of the class memory, and would never evict blocks: use class cache")]
     NotCache {
         /// Its name.
         name: String,

@@ -99,7 +99,7 @@ async fn connect(cluster: &Cluster, options: &BlockOptions) -> State {
 
 async fn open_cache(client: &Client, name: &str) -> Result<Namespace, BlockError> {
     let namespace = client.namespace(name).await?;
-    if namespace.info().class == Class::Cache {
+    if namespace.info().class == Class::Cache && !namespace.is_memory() {
         Ok(namespace)
     } else {
         Err(BlockError::NotCache { name: name.to_owned() })

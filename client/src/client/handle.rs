@@ -18,8 +18,11 @@ use crate::{
     stats::{HedgeStats, Stats},
 };
 use quarry_fabric::{CongestionControl, FabricError, Pool};
-use quarry_proto::{refusal::Refusal, rpc, v1};
-use quarry_wire::ids::{NodeId, WriterId};
+use quarry_proto::{cause::Cause, refusal::Refusal, rpc, v1};
+use quarry_wire::{
+    grant::Class,
+    ids::{NodeId, WriterId},
+};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
@@ -96,10 +99,27 @@ impl Client {
     /// # Errors
     /// [`NamespaceError::Exists`] if the name is taken.
     pub async fn create_namespace(&self, spec: NamespaceSpec) -> Result<Namespace, NamespaceError> {
+        self.create(spec.class.into(), spec).await
+    }
+
+    /// Creates a namespace of the class `memory`: its values are those of a cache, but are never evicted. `spec` is
+    /// that of a [cache](NamespaceSpec::cache), and needs a quota.
+    ///
+    /// # Errors
+    /// As for [`create_namespace`](Self::create_namespace), and [`NamespaceError::UpgradeUnfinished`].
+    pub async fn create_memory_namespace(&self, spec: NamespaceSpec) -> Result<Namespace, NamespaceError> {
+        if spec.class == Class::Durable {
+            let [field, expected, found] = ["the class", "memory or durable", "both"].map(str::to_owned);
+            return Err(NamespaceError::Invalid { field, expected, found });
+        }
+        self.create(v1::Class::Memory, spec).await
+    }
+
+    async fn create(&self, class: v1::Class, spec: NamespaceSpec) -> Result<Namespace, NamespaceError> {
         let session = self.session();
         let create = async {
             let deadline = session.deadline()?;
-            let make = |request| spec.request(request);
+            let make = |request| v1::CreateNamespaceRequest { class: class.into(), ..spec.request(request) };
             let sent =
                 session.control.command(DIRECTORY, Duplicate::Harmful, |id| rpc::create_namespace(&make(id)), deadline);
             self.adopt_namespace(sent.await, deadline).await
@@ -119,6 +139,7 @@ impl Client {
             Ok(reply) => reply,
             Err(CallError::Refused(refusal)) => {
                 return Err(match *refusal {
+                    _ if Cause::of(&refusal) == Cause::StateVersion => NamespaceError::UpgradeUnfinished,
                     Refusal::NamespaceExists(it) => NamespaceError::Exists { name: it.name },
                     Refusal::Malformed(it) => {
                         NamespaceError::Invalid { field: it.field, expected: it.expected, found: it.found }
@@ -131,6 +152,7 @@ impl Client {
         session.control.record_reply(DIRECTORY, reply.applied_ms, None);
         let message =
             reply.namespace.ok_or_else(|| CallError::Untrusted { why: "no namespace in the reply".to_owned() })?;
+        session.control.view().write().record_class(&message);
         let info = NamespaceInfo::try_from(message).map_err(|error| CallError::Untrusted { why: error.to_string() })?;
         session.control.view().write().insert_namespace(info.clone());
         // Fetch the new feed number. Later requests carry it, which ensures that their shard knows the namespace.

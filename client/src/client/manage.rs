@@ -152,9 +152,13 @@ impl Client {
         let drop_unuploaded = unuploaded == Unuploaded::Drop;
         let work = async {
             let namespace = confirmed(session, name, session.deadline()?).await?.id;
-            let objects = clear_progress(session, namespace, session.deadline()?).await?.unuploaded;
+            let v1::Leftovers { unuploaded: objects, heads, .. } =
+                clear_progress(session, namespace, session.deadline()?).await?;
             if objects > 0 && !drop_unuploaded {
                 return Err(NamespaceError::NotUploaded { name: name.to_owned(), objects });
+            }
+            if heads > 0 {
+                remove_heads(session, namespace).await?;
             }
             let shards = (1..=session.control.shards()).map(|it| clear_shard(session, it, namespace, drop_unuploaded));
             let cleared = try_join_all(shards).await;
@@ -323,8 +327,21 @@ async fn clear_progress(
     for shard in try_join_all((1..=session.control.shards()).map(of_shard)).await.map_err(refused)? {
         total.unuploaded += shard.unuploaded;
         total.unsettled += shard.unsettled;
+        total.heads = total.heads.max(shard.heads);
     }
     Ok(total)
+}
+
+/// Removes the heads of all models, whose values are about to go. One that changes meanwhile stays.
+#[boxed]
+async fn remove_heads(session: &Session, NamespaceId(namespace): NamespaceId) -> Result<(), NamespaceError> {
+    let list = rpc::list_heads(&v1::ListHeadsRequest { namespace });
+    for head in session.control.call_leader(DIRECTORY, list, session.deadline()?).await?.heads {
+        let request =
+            v1::SwapHeadRequest { namespace, name: head.name, expected: head.revision, content: Bytes::new() };
+        session.control.call_leader(DIRECTORY, rpc::swap_head(&request), session.deadline()?).await?;
+    }
+    Ok(())
 }
 
 /// Makes one pass over a shard. Returns the numbers of dropped and of kept keys.

@@ -68,6 +68,12 @@ impl Namespace {
         &self.info
     }
 
+    /// Whether the namespace has the class `memory`, whose values are never evicted.
+    #[must_use]
+    pub fn is_memory(&self) -> bool {
+        self.shared.session.control.view().read().is_memory(self.info.id)
+    }
+
     /// Returns a handle whose gets see every write acknowledged before they start. Each asks a majority of the key's
     /// shard. This is the default in a durable namespace.
     #[must_use]

@@ -33,7 +33,8 @@ pub struct NamespaceInfo {
     pub id: NamespaceId,
     /// The name.
     pub name: String,
-    /// Whether its values may be evicted.
+    /// Whether its values are journaled. The class `memory` counts as a cache here; see
+    /// [`Namespace::is_memory`](crate::Namespace::is_memory).
     pub class: Class,
     /// Copies of each value.
     pub copies: u8,
@@ -68,6 +69,8 @@ pub(crate) struct View {
     shards_generation: Option<Generation>,
     namespaces: BTreeMap<String, NamespaceInfo>,
     classes: BTreeMap<NamespaceId, Class>,
+    /// The namespaces of the class `memory`.
+    of_memory: HashSet<NamespaceId>,
     /// How often each namespace was reported. A change of its settings reports it again.
     revisions: BTreeMap<NamespaceId, u64>,
     /// The deleted namespaces of this generation, which a lagging meta node may still report.
@@ -110,6 +113,7 @@ impl View {
             shards_generation: None,
             namespaces: BTreeMap::new(),
             classes: BTreeMap::new(),
+            of_memory: HashSet::new(),
             revisions: BTreeMap::new(),
             deleted: HashSet::new(),
             metas: MetaMembers::default(),
@@ -138,6 +142,15 @@ impl View {
 
     pub(crate) fn is_durable(&self, namespace: NamespaceId) -> bool {
         self.classes.get(&namespace) == Some(&Class::Durable)
+    }
+
+    pub(crate) fn is_memory(&self, namespace: NamespaceId) -> bool {
+        self.of_memory.contains(&namespace)
+    }
+    pub(crate) fn record_class(&mut self, namespace: &v1::Namespace) {
+        if namespace.is_memory {
+            self.of_memory.insert(NamespaceId(namespace.id));
+        }
     }
 
     pub(crate) fn namespace(&self, name: &str) -> Option<&NamespaceInfo> {
@@ -339,6 +352,7 @@ impl View {
             self.remove_namespace(NamespaceId(id));
         }
         for namespace in changes.namespaces {
+            self.record_class(&namespace);
             match NamespaceInfo::try_from(namespace) {
                 Ok(namespace) if !is_newest && self.namespaces.contains_key(&namespace.name) => {}
                 Ok(namespace) => self.insert_namespace(namespace),
@@ -540,7 +554,7 @@ mod tests {
     #[test]
     fn lagging_replies_restore_neither_a_deleted_namespace_nor_its_old_settings() {
         let mut view = view();
-        let kv = |id, quota_bytes| v1::Namespace { id, name: "kv".into(), class: 1, copies: 1, least: 1, quota_bytes };
+        let kv = |id, quota_bytes| v1::Namespace { id, name: "kv".into(), class: 1, quota_bytes, ..Default::default() };
         let with = |number, namespace| v1::Changes { namespaces: vec![namespace], ..changes(number, Vec::new()) };
         view.apply_changes(with(2, kv(1, 9)));
         view.apply_changes(with(1, kv(1, 5)));
@@ -555,8 +569,7 @@ mod tests {
     #[test]
     fn after_a_restore_the_view_has_exactly_the_namespaces_of_the_backup() {
         let mut view = view();
-        let named =
-            |id, name: &str| v1::Namespace { id, name: name.into(), class: 1, copies: 1, least: 1, quota_bytes: 0 };
+        let named = |id, name: &str| v1::Namespace { id, name: name.into(), class: 1, ..Default::default() };
         let namespaces = vec![named(2, "kv"), named(3, "later")];
         view.apply_changes(v1::Changes { namespaces, deleted_namespaces: vec![1], ..changes(3, Vec::new()) });
         let restored = Some(FeedNumber::new(Generation(2), 1).into());

@@ -70,7 +70,7 @@ impl PutOptions {
         if class == Class::Cache
             && let Some((option, _)) = given.into_iter().find(|(_, is_set)| *is_set)
         {
-            return invalid(option, "a namespace of class durable", "class cache".to_owned());
+            return invalid(option, "a namespace of class durable", "class cache or memory".to_owned());
         }
         if let Some(copies) = copies.filter(|copies| !(1..=COPIES_MAX).contains(&usize::from(*copies))) {
             return invalid("copies", "a number from 1 to 3", copies.to_string());

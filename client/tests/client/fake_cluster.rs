@@ -915,7 +915,7 @@ impl Control for MetaServer {
         let least = if request.least == 0 { request.copies.min(2) } else { request.least };
         let id = u32::try_from(state.namespaces.len()).unwrap() + 1;
         let (class, copies, quota_bytes) = (request.class, request.copies, request.quota_bytes);
-        let created = v1::Namespace { id, name: request.name, class, copies, least, quota_bytes };
+        let created = v1::Namespace { id, name: request.name, class, copies, least, quota_bytes, is_memory: false };
         state.namespaces.push(created.clone());
         Ok(Response::new(v1::CreateNamespaceReply { namespace: Some(created), applied_ms: state.now_ms }))
     }

@@ -48,7 +48,7 @@ impl MissingDisks {
         deadline: Instant,
     ) -> Result<(), Refusal> {
         let may_lack_pages = |directory: &Directory| {
-            let has_journals = directory.namespaces().any(|it| it.policy.class == Class::Durable);
+            let has_journals = directory.namespaces().any(|it| it.policy.slab_class() == Class::Durable);
             (directory.regions_of(node).next().is_some() && !is_registered(directory, node, instance), has_journals)
         };
         let (is_returning, has_journals) =

@@ -28,8 +28,8 @@ use crate::{
         machine::{Replicated, StateMachine},
     },
     service::{
-        AdminService, Allocator, ControlService, DurabilityService, NamespacesService, ObjectsService, RegistryService,
-        Revalidations, status::StatusReporter,
+        AdminService, Allocator, ControlService, DurabilityService, HeadsService, NamespacesService, ObjectsService,
+        RegistryService, Revalidations, status::StatusReporter,
     },
     shard::{HostedShard, catalog},
     space::{eviction::Evictor, journals::Journals, purger, reclaimer},
@@ -42,8 +42,8 @@ use quarry_proto::{
     telemetry::Telemetry,
     v1::{
         admin_server::AdminServer, control_server::ControlServer, durability_server::DurabilityServer,
-        encryption_server::EncryptionServer, namespaces_server::NamespacesServer, objects_server::ObjectsServer,
-        registry_server::RegistryServer,
+        encryption_server::EncryptionServer, heads_server::HeadsServer, namespaces_server::NamespacesServer,
+        objects_server::ObjectsServer, registry_server::RegistryServer,
     },
 };
 use quarry_raft::{FolderId, GroupId, Host, HostConfig, ProvedPeer, RaftNodeId};
@@ -293,6 +293,10 @@ impl MetaNode {
             ))
             .add_service(InterceptedService::new(
                 NamespacesServer::new(namespaces).max_decoding_message_size(MESSAGE_BYTES_MAX),
+                Check,
+            ))
+            .add_service(InterceptedService::new(
+                HeadsServer::new(HeadsService::new(Arc::clone(&gate), Arc::clone(&groups))),
                 Check,
             ))
             .add_service(InterceptedService::new(

@@ -118,7 +118,7 @@ pub(crate) fn plan(
 
 /// The policy of a durable namespace, even if the shard keeps no catalog yet.
 pub(crate) fn durable_policy(state: &Shard, namespace: NamespaceId) -> Option<Policy> {
-    state.namespace(namespace).map(|known| known.policy).filter(|policy| policy.class == Class::Durable)
+    state.namespace(namespace).map(|known| known.policy).filter(|policy| policy.slab_class() == Class::Durable)
 }
 
 /// Signs and encodes a grant. The replying node signs, because an earlier leader may have proposed the grant.
@@ -235,7 +235,7 @@ fn quota(request: &GrantRequest, state: &Shard, limit: u64, used: u64, needed: u
         } else {
             "; persist the objects that await an upload, or raise the quota"
         };
-    } else if state.is_durable(request.namespace) {
+    } else if state.is_durable(request.namespace) || state.is_memory(request.namespace) {
         text += if comes_back { "; open grants return their unused slots" } else { "; delete values to make room" };
     } else if comes_back {
         text += "; values that were not read for long make room";

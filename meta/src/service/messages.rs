@@ -61,7 +61,8 @@ pub(crate) fn namespace(it: &directory::Namespace) -> v1::Namespace {
     v1::Namespace {
         id: it.id.0,
         name: it.name.clone(),
-        class: v1::Class::from(it.policy.class).into(),
+        class: v1::Class::from(it.policy.slab_class()).into(),
+        is_memory: it.policy.is_memory(),
         copies: it.policy.copies.into(),
         least: it.policy.least.into(),
         quota_bytes: it.policy.quota_bytes.unwrap_or(0),

@@ -16,6 +16,7 @@
 mod admin;
 pub(crate) mod control;
 pub(crate) mod durability;
+mod heads;
 pub(crate) mod messages;
 mod names;
 mod namespaces;
@@ -31,6 +32,7 @@ pub(crate) use control::{ControlService, grant::Allocator};
 pub(crate) use durability::DurabilityService;
 #[cfg(feature = "sim")]
 pub(crate) use durability::reports::answer as answer_report;
+pub(crate) use heads::HeadsService;
 pub(crate) use names::scope;
 pub(crate) use namespaces::NamespacesService;
 pub(crate) use objects::{ObjectsService, Revalidations};

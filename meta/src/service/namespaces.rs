@@ -149,7 +149,8 @@ impl NamespacesService {
         shard.check_history(namespace)?;
         let read = |state: &Shard| leftovers(state, namespace, false);
         let leftovers = at_one_index(&self.groups, shard, request.seen, deadline, read).await?;
-        self.check_clearable(namespace).map(|()| leftovers)
+        let heads = self.groups.directory.read(|directory| directory.heads(namespace).count() as u64);
+        self.check_clearable(namespace).map(|()| v1::Leftovers { heads, ..leftovers })
     }
 
     fn check_clearable(&self, namespace: NamespaceId) -> Result<(), Refusal> {

@@ -202,7 +202,9 @@ impl Admitter {
         deadline: Instant,
     ) -> Result<AdmittedGrant<'_>, Refusal> {
         if let Err(refusal) = self.limits().volatility.admit()
-            && self.replica.read(|state| state.namespace(namespace).is_some_and(|it| it.policy.class == Class::Durable))
+            && self
+                .replica
+                .read(|state| state.namespace(namespace).is_some_and(|it| it.policy.slab_class() == Class::Durable))
         {
             return Err(refusal);
         }

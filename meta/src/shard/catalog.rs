@@ -22,7 +22,7 @@ pub(crate) async fn follow_durable(directory: Arc<Hosted<Directory>>, shard: Arc
     let mut directory_status = directory.watch();
     let mut shard_status = shard.watch();
     while !shard.read(Shard::is_durable_enabled) {
-        if directory.read(|state| state.namespaces().any(|namespace| namespace.policy.class == Class::Durable)) {
+        if directory.read(|state| state.namespaces().any(|namespace| namespace.policy.slab_class() == Class::Durable)) {
             if let Err(refusal) = ensure_durable(&shard, Instant::now() + PROPOSAL_TIMEOUT).await {
                 tracing::debug!(group = %shard.id(), %refusal, "durable values not enabled");
                 sleep(refusals::RETRY).await;

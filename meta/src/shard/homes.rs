@@ -7,7 +7,7 @@
 //! a host or writer, selects a home set from it. A *cycle* is the order in which that set's nodes get slabs, and a
 //! *rotation* is one grant's place in the cycle.
 
-use super::eviction::Rate;
+use super::{eviction::Rate, shares::Shares};
 use parking_lot::Mutex;
 use quarry_meta_state::shard::home::{Cycle, Member, NodePool, Rotation, seed};
 use quarry_proto::v1;
@@ -34,6 +34,29 @@ pub(crate) struct Homes {
     pool: Mutex<Option<(Instant, Arc<SharedPool>)>>,
     /// The rotations of all writers that fill one slab at a time.
     shared_rotations: AtomicU64,
+    shares: Mutex<Shares>,
+}
+
+/// The order of the nodes for a slab of the class `memory`. Until this is dropped, the slab counts for the first ones, so
+/// that concurrent grants choose others.
+pub(crate) struct EvenOrder<'a> {
+    pub(crate) nodes: Vec<NodeId>,
+    homes: &'a Homes,
+    copies: usize,
+    bytes: u64,
+}
+
+impl EvenOrder<'_> {
+    /// Counts the slab for the holders that it has got.
+    pub(crate) fn record_grant(self, grant: &Grant) {
+        self.homes.shares.lock().add(grant.holders.iter().map(|holder| holder.region.node), grant.slab_bytes());
+    }
+}
+
+impl Drop for EvenOrder<'_> {
+    fn drop(&mut self) {
+        self.homes.shares.lock().subtract(self.nodes.iter().copied().take(self.copies), self.bytes);
+    }
 }
 
 /// A home set's seed, the host that should take the first copy, and the nodes that a grant avoids.
@@ -83,6 +106,14 @@ impl Homes {
         };
         // All clients may read an object at once, so its pages go to all nodes.
         Rotation { home: if is_for_pages { None } else { Some(home) }, number, copies }
+    }
+
+    /// Orders `nodes` for `copies` copies of a slab of `bytes`.
+    pub(crate) fn even_order(&self, nodes: impl Iterator<Item = NodeId>, copies: u8, bytes: u64) -> EvenOrder<'_> {
+        let mut shares = self.shares.lock();
+        let nodes = shares.order(nodes);
+        shares.add(nodes.iter().copied().take(copies.into()), bytes);
+        EvenOrder { nodes, homes: self, copies: copies.into(), bytes }
     }
 
     /// A recent pool, or else a new one of `members` at log time `now`.

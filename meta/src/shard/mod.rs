@@ -39,6 +39,7 @@ mod pin_limit;
 pub(crate) mod read_leases;
 pub(crate) mod recent;
 pub(crate) mod reclaim;
+mod shares;
 pub(crate) mod slab_leases;
 pub(crate) mod suspend;
 pub(crate) mod tier;

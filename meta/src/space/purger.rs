@@ -87,6 +87,7 @@ pub(crate) fn leftovers(state: &Shard, namespace: NamespaceId, is_delete: bool) 
         unuploaded: remains.unuploaded,
         unsettled: released().count() as u64 + if is_delete { remains.tombstones } else { 0 },
         detail: tombstone.map(|record| record.detail.as_str().to_owned()).unwrap_or_default(),
+        heads: 0,
     }
 }
 
@@ -97,6 +98,7 @@ pub(crate) fn total_leftovers(groups: &Groups, namespace: NamespaceId) -> v1::Le
         unuploaded: total.unuploaded + shard.unuploaded,
         unsettled: total.unsettled + shard.unsettled,
         detail: total.detail.max(shard.detail),
+        heads: 0,
     })
 }
 

@@ -51,6 +51,8 @@ pub(crate) enum Feature {
     DueUploadsStay,
     /// A manifest can get an MD5 after its publish.
     ComputedMd5,
+    /// The directory stores heads.
+    Heads,
 }
 
 impl Feature {
@@ -73,7 +75,7 @@ impl Feature {
             | Self::ReplacedUploads => StateVersion::V10,
             Self::Keeps | Self::RewriteCredit => StateVersion::V11,
             Self::MetadataBudget | Self::Receipts | Self::PinShares => StateVersion::V12,
-            Self::DueUploadsStay | Self::ComputedMd5 => StateVersion::V13,
+            Self::DueUploadsStay | Self::ComputedMd5 | Self::Heads => StateVersion::V13,
         }
     }
 }

@@ -81,7 +81,7 @@ pub(crate) trait Stored: Serialize + DeserializeOwned {
     fn extended_12(self, fields: Self::Version12) -> Self;
 
     /// The fields of version 13, if the state has that version. It then has version 12 too.
-    fn extension_13(&self) -> Option<Self::Version13>;
+    fn extension_13(&self) -> Option<impl Serialize>;
 
     fn extended_13(self, fields: Self::Version13) -> Self;
 }

@@ -160,7 +160,9 @@ pub fn class(number: i32) -> Result<Class, Refusal> {
     match v1::Class::try_from(number) {
         Ok(v1::Class::Cache) => Ok(Class::Cache),
         Ok(v1::Class::Durable) => Ok(Class::Durable),
-        Ok(v1::Class::Unspecified) | Err(_) => Err(Refusal::malformed("class", "cache (1) or durable (2)", number)),
+        Ok(v1::Class::Unspecified | v1::Class::Memory) | Err(_) => {
+            Err(Refusal::malformed("class", "cache (1) or durable (2)", number))
+        }
     }
 }
 

@@ -121,6 +121,11 @@ const CALLS: &[(&str, &[Role])] = &[
     ("/quarry.v1.Namespaces/DeleteProgress", &[Admin]),
     ("/quarry.v1.Namespaces/ClearNamespace", &[Admin]),
     ("/quarry.v1.Namespaces/ClearProgress", &[Admin]),
+    // An administrator removes the heads of a namespace when it clears that.
+    ("/quarry.v1.Heads/SwapHead", &[Writer, Admin]),
+    ("/quarry.v1.Heads/WatchHead", &[Reader, Writer]),
+    ("/quarry.v1.Heads/ListHeads", &[Reader, Writer, Admin]),
+    ("/quarry.v1.Heads/ListReaders", &[Reader, Writer]),
     ("/quarry.v1.Origins/StatOrigin", &[Reader, Writer]),
     ("/quarry.v1.Origins/ReadOrigin", &[Reader, Writer]),
     ("/quarry.v1.Origins/ListOrigin", &[Reader, Writer]),
@@ -216,6 +221,7 @@ mod tests {
         let mut served = calls_in(include_str!("../../proto/proto/quarry.proto"));
         served.append(&mut calls_in(include_str!("../../proto/proto/objects.proto")));
         served.append(&mut calls_in(include_str!("../../proto/proto/namespaces.proto")));
+        served.append(&mut calls_in(include_str!("../../proto/proto/heads.proto")));
         served.append(&mut calls_in(include_str!("../../proto/proto/encryption.proto")));
         served.append(&mut calls_in(include_str!("../../proto/proto/multiplex.proto")));
         served.append(&mut calls_in(include_str!("../../../raft/proto/peer.proto")));
@@ -289,7 +295,10 @@ mod tests {
         ]
         .map(|call| format!("/quarry.v1.Objects/{call}"));
         let origin_calls = ["StatOrigin", "ReadOrigin", "ListOrigin"].map(|call| format!("/quarry.v1.Origins/{call}"));
-        let reads = [&reads[..], &data_node_calls, &durable_calls, &stripes, &object_calls, &origin_calls].concat();
+        // A watch changes only the caller's own entry among the readers.
+        let heads = ["WatchHead", "ListHeads", "ListReaders"].map(|call| format!("/quarry.v1.Heads/{call}"));
+        let reads =
+            [&reads[..], &data_node_calls, &durable_calls, &stripes, &object_calls, &heads, &origin_calls].concat();
         assert_eq!(allowed(Reader), reads);
         assert!(reads.iter().all(|path| allowed(Writer).contains(&path.as_str())), "a writer reads as well");
         for path in ["/quarry.v1.Control/Publish", "/quarry.v1.DataNode/Confirm", "/quarry.v1.Registry/Heartbeat"] {

@@ -23,7 +23,7 @@ use crate::{
         HostedShard,
         allowance::{NodeBounds, PageRequest},
         catalog,
-        homes::SharedPool,
+        homes::{EvenOrder, SharedPool},
         page_queue::Writer,
         reclaim::ReclaimState,
     },
@@ -43,7 +43,7 @@ use quarry_proto::{convert, refusal::Refusal, v1};
 use quarry_wire::{
     grant::Grant,
     ids::{ExtentId, NamespaceId, NodeId, ShardId},
-    limits::GRANT_TTL_MAX,
+    limits::{EXTENT_BYTES, GRANT_TTL_MAX},
     sharing::Host,
     units::{SlotCount, SlotSize, millis},
 };
@@ -66,6 +66,8 @@ const QUEUE_TIMEOUT: Duration = Duration::from_secs(1);
 const EVICTION_TIMEOUT: Duration = Duration::from_millis(100);
 /// One of several slabs that a writer fills side by side may always take this many bytes.
 const DEALT_SLAB_BYTES_MIN: u64 = 1 << 20;
+/// A writer of the class `memory` gets little more than it needs now. Unused slots would make the nodes' shares uneven.
+const MEMORY_ADVANCE: Advance = Advance { slab_bytes: 64 << 10, is_on_demand: true };
 
 /// The purpose of a slab.
 #[derive(Clone, Copy)]
@@ -87,6 +89,8 @@ struct Order {
     request: GrantRequest,
     /// `None` if free memory alone decides.
     placement: Option<Placement>,
+    /// Takes the place of `placement`, unless it is empty.
+    even: Vec<NodeId>,
     /// See [`Preference::needed_bytes`].
     needed_bytes: u64,
     /// The nodes that have enough pages in flight.
@@ -96,7 +100,10 @@ struct Order {
 impl Order {
     fn preference(&self, avoid: &BTreeSet<NodeId>) -> Preference {
         let order = |it: &Placement| it.pool.order(it.rotation, it.host.as_deref(), avoid);
-        let mut nodes = self.placement.as_ref().map_or_else(Vec::new, order);
+        let mut nodes = match &self.placement {
+            Some(placement) if self.even.is_empty() => order(placement),
+            Some(_) | None => self.even.clone(),
+        };
         // Only a preference, so that the copies stay in different zones.
         nodes.sort_by_key(|node| self.busy.contains(node));
         Preference { nodes, needed_bytes: self.needed_bytes }
@@ -167,12 +174,19 @@ impl Allocator {
         let needed_bytes = u64::from(needed) * u64::from(request.slot_size);
         let advance = if policy.is_none() { self.advance(shard, &request)? } else { None };
 
-        let mut order = Order { request: grant_request.clone(), placement, needed_bytes, busy: BTreeSet::new() };
+        let mut order =
+            Order { request: grant_request.clone(), placement, even: Vec::new(), needed_bytes, busy: BTreeSet::new() };
         let mut turn = None;
         let granted = match policy {
             None => {
                 order.request.slots = advance.map_or(grant_request.slots, |advance| slots_within(advance, &request));
-                self.plan_grant(shard, &order, None, &request.avoid, deadline).await
+                let even = self.even_order(shard, &order, &request.avoid)?;
+                order.even = even.as_ref().map_or_else(Vec::new, |even| even.nodes.clone());
+                let granted = self.plan_grant(shard, &order, None, &request.avoid, deadline).await;
+                if let (Some(even), Ok((grant, _))) = (even, &granted) {
+                    even.record_grant(grant);
+                }
+                granted
             }
             // The steps are boxed, so that the future of a `cache` grant stays small.
             Some(policy) => {
@@ -281,6 +295,24 @@ impl Allocator {
         Ok(Some(Placement { pool: shared, rotation, host }))
     }
 
+    /// The nodes for a slab of the class `memory`, unless its writer has asked for its own host.
+    fn even_order<'a>(
+        &self,
+        shard: &'a HostedShard,
+        Order { request, placement, .. }: &Order,
+        unreachable: &[u64],
+    ) -> Result<Option<EvenOrder<'a>>, Refusal> {
+        let policy = shard.hosted.read(|state| state.namespace(request.namespace).map(|it| it.policy));
+        let is_on_host = placement.as_ref().is_some_and(|placement| placement.host.is_some());
+        let Some(policy) = policy.filter(|policy| policy.is_memory() && !is_on_host) else { return Ok(None) };
+        let shared = shard.homes.pool(shard.hosted.log_now()?, || self.members(&shard.hosted));
+        let avoid = self.liveness.unusable_nodes(&self.groups.directory, unreachable);
+        let nodes = shared.pool.nodes.keys().copied().filter(|node| !avoid.contains(node));
+        // The planner has yet to validate the request.
+        let bytes = (u64::from(request.slot_size.0) * u64::from(request.slots.0)).min(EXTENT_BYTES);
+        Ok(Some(shard.homes.even_order(nodes, policy.copies, bytes)))
+    }
+
     /// The nodes that can take slabs, with their addresses and the memory that the directory can still lend.
     fn members(&self, replica: &Hosted<Shard>) -> BTreeMap<NodeId, Member> {
         let mut members = replica.read(Shard::members);
@@ -322,6 +354,9 @@ impl Allocator {
     /// How much memory a `cache` writer may take beyond its present need. Returns `None` for no limit: if the writer
     /// does not state its need, or the shard does not evict cold slabs.
     fn advance(&self, shard: &HostedShard, request: &v1::GrantRequest) -> Result<Option<Advance>, Refusal> {
+        if request.needed_slots > 0 && shard.hosted.read(|state| state.is_memory(NamespaceId(request.namespace))) {
+            return Ok(Some(MEMORY_ADVANCE));
+        }
         if request.needed_slots == 0 || !self.evicts_cold_slabs() {
             return Ok(None);
         }

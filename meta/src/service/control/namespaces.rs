@@ -9,12 +9,14 @@ use crate::{
     replica::{grants::request_refused, proposer::AppliedCommand},
     service::{
         messages::namespace,
-        validate::{parse_u8, request_id},
+        validate::{check_upgraded, parse_u8, request_id},
     },
 };
 use quarry_meta_state::{
     Directory, RequestRefusal,
-    directory::{DirectoryCommand, DirectoryOutcome, NamespaceCommand, Policy, namespaces::NamespaceRefusal},
+    directory::{
+        DirectoryCommand, DirectoryOutcome, NamespaceClass, NamespaceCommand, Policy, namespaces::NamespaceRefusal,
+    },
 };
 use quarry_proto::{
     convert::{self, required},
@@ -49,7 +51,7 @@ pub(crate) async fn create_objects(
     let request_id = request_id(request.request, 0)?;
     let policy = policy(groups, &request)?;
     let name = request.name;
-    if policy.class != Class::Durable {
+    if policy.slab_class() != Class::Durable {
         return Err(Refusal::malformed("class", "durable, in a namespace of objects", "cache"));
     }
     groups.directory.leads()?;
@@ -63,8 +65,14 @@ pub(crate) async fn create_objects(
 }
 
 fn policy(groups: &Groups, request: &v1::CreateNamespaceRequest) -> Result<Policy, Refusal> {
-    let class = convert::class(request.class)?;
-    let mut policy = Policy::new(class, parse_u8("copies", request.copies)?);
+    let copies = parse_u8("copies", request.copies)?;
+    let mut policy = if request.class() == v1::Class::Memory {
+        groups.directory.leads()?;
+        groups.directory.read(check_upgraded)?;
+        Policy { class: NamespaceClass::Memory, ..Policy::new(Class::Cache, copies) }
+    } else {
+        Policy::new(convert::class(request.class)?, copies)
+    };
     if request.least != 0 {
         policy.least = parse_u8("least", request.least)?;
     }
@@ -83,8 +91,11 @@ fn check_name_is_released(directory: &Directory, name: &str) -> Result<(), Refus
     Ok(())
 }
 
-/// Checks that each shard's share of the quota holds a value.
+/// Checks that each shard's share of the quota holds a value, and that the class `memory` has a quota.
 pub(crate) fn check_quota(policy: Policy, shards: u32) -> Result<(), Refusal> {
+    if policy.is_memory() && policy.quota_bytes.is_none() {
+        return Err(Refusal::malformed("the quota", "set in the class memory, which never evicts", "none"));
+    }
     let least = policy.quota_least(shards);
     // The directory reports an invalid number of copies.
     let copies_fit = usize::from(policy.copies) <= COPIES_MAX;

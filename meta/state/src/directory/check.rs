@@ -59,6 +59,7 @@ impl Directory {
         })?;
         self.check_members()?;
         Violation::unless(self.are_removals_valid(), Invariant::IndexAgrees, || format!("{:?}", self.removals))?;
+        Violation::unless(self.are_heads_valid(), Invariant::IndexAgrees, || format!("{:?}", self.heads))?;
         for (id, NamespaceEntry { namespace, .. }) in &self.namespaces {
             let has_name = self.names.get(&namespace.name) == Some(id);
             // A namespace frees its name once its delete has finished.
@@ -67,7 +68,8 @@ impl Directory {
             Violation::unless(is_indexed, Invariant::IndexAgrees, || format!("the name index is wrong for {id}"))?;
         }
         for (id, _) in self.object_policies() {
-            let is_durable = self.namespaces.get(&id).is_some_and(|it| it.namespace.policy.class == Class::Durable);
+            let is_durable =
+                self.namespaces.get(&id).is_some_and(|it| it.namespace.policy.slab_class() == Class::Durable);
             Violation::unless(is_durable, Invariant::IndexAgrees, || format!("{id} has objects but is not durable"))?;
         }
         Violation::unless(

@@ -1,7 +1,7 @@
 //! The commands that the directory's leader proposes, and their outcomes. The Raft log stores the commands.
 
 use super::{
-    Labels, MemberChange, NamespaceCommand, Policy, Standing,
+    HeadRefusal, HeadSwap, Labels, MemberChange, NamespaceCommand, Policy, Standing,
     extents::{LendRefusal, ReturnRefusal},
     members::MemberRefusal,
     namespaces::NamespaceRefusal,
@@ -156,6 +156,8 @@ pub enum DirectoryCommand {
     },
     /// Like `EnableVersion12`, for state version 13, which includes version 12.
     EnableVersion13,
+    /// Replaces a head. The leader proposes it only in state version 13.
+    SwapHead(HeadSwap),
 }
 
 /// The result of a [`DirectoryCommand`].
@@ -190,6 +192,8 @@ pub enum DirectoryOutcome {
     Identified,
     /// Result of `AnnounceStop`.
     StopAnnounced,
+    /// Result of `SwapHead`.
+    Head(Result<(), HeadRefusal>),
 }
 
 /// The parameters that a cluster is created with.

@@ -214,6 +214,9 @@ impl Directory {
 
     fn enter_phase(&mut self, id: NamespaceId, phase: Option<Removal>) {
         self.removals.running.remove(&id);
+        if phase.is_some_and(Removal::is_final) {
+            self.heads.by_namespace.remove(&id);
+        }
         match phase {
             None => {}
             Some(running @ (Removal::Closing { .. } | Removal::Purging { .. })) => {

@@ -11,6 +11,7 @@
 //! | `command`, `state`, `stored` | the commands, the fields of [`Directory`], and snapshots |
 //! | [`nodes`], [`labels`], [`members`] | certificates, nodes, failure domains, and changes of the meta nodes |
 //! | [`namespaces`], `lifecycle`, `objects` | creating, changing and deleting namespaces, and their origins |
+//! | `heads` | the records that name the versions of live weights |
 //! | [`regions`], [`extents`] | the data nodes' memory, and its lending |
 //! | `stops` | the drain of a data node that stops |
 //! | [`feed`] | the numbered changes that shards, data nodes and clients follow |
@@ -20,6 +21,7 @@ mod check;
 mod command;
 pub mod extents;
 pub mod feed;
+mod heads;
 mod index;
 pub mod labels;
 mod lifecycle;
@@ -34,9 +36,10 @@ mod stored;
 
 pub use command::{Cluster, DirectoryCommand, DirectoryOutcome, GenerationRefusal, InitRefusal, SHARDS_MAX};
 pub use feed::{Changes, FEED_SLICE_ENTRIES_MAX, FeedChange, FeedEntry, FeedSlice, RegionState};
+pub use heads::{Head, HeadRefusal, HeadSwap};
 pub use labels::{Labels, SharedDomain};
 pub use lifecycle::{NamespaceCommand, Remains, Removal, SettingsChange};
 pub use members::{MemberChange, NumberedChange};
-pub use namespaces::{Namespace, Policy};
+pub use namespaces::{Namespace, NamespaceClass, Policy};
 pub use nodes::{Node, Standing};
 pub use state::Directory;

@@ -26,11 +26,22 @@ pub struct Namespace {
 /// Minimum quota per shard and copy: one slot for a 4 KiB value.
 const QUOTA_SLOT_BYTES_MIN: u64 = 4096 + 128;
 
+/// What a namespace does to keep its values. The order of the variants is the format.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum NamespaceClass {
+    /// They are only in memory, and may be evicted.
+    Cache,
+    /// They are journaled. Eviction removes only their copies in memory.
+    Durable,
+    /// They are only in memory, and are never evicted. The leader creates such a namespace only in state version 13.
+    Memory,
+}
+
 /// A namespace's policy. A namespace of objects also has a [`quarry_wire::object::ObjectPolicy`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Policy {
-    /// Whether values may be evicted.
-    pub class: Class,
+    /// How values are kept.
+    pub class: NamespaceClass,
     /// Target number of copies: 1 to 3.
     pub copies: u8,
     /// Minimum copies for a commit to succeed: 1 to `copies`.
@@ -43,7 +54,26 @@ impl Policy {
     /// A policy without a quota that targets `copies` copies and requires `min(copies, 2)` to commit.
     #[must_use]
     pub const fn new(class: Class, copies: u8) -> Self {
+        let class = match class {
+            Class::Cache => NamespaceClass::Cache,
+            Class::Durable => NamespaceClass::Durable,
+        };
         Self { class, copies, least: if copies < 2 { copies } else { 2 }, quota_bytes: None }
+    }
+
+    /// The class of the namespace's slabs. Writers and data nodes treat those of the class `memory` like a cache's.
+    #[must_use]
+    pub const fn slab_class(&self) -> Class {
+        match self.class {
+            NamespaceClass::Cache | NamespaceClass::Memory => Class::Cache,
+            NamespaceClass::Durable => Class::Durable,
+        }
+    }
+
+    /// Whether the namespace has the class `memory`.
+    #[must_use]
+    pub const fn is_memory(&self) -> bool {
+        matches!(self.class, NamespaceClass::Memory)
     }
 
     /// The smallest quota that lets each of `shards` shards store one value. The proposer enforces it: [`Directory`]

@@ -3,9 +3,9 @@
 //! The feed does not carry the policy, so that its entries keep their version. Each shard's leader tells its shard.
 //! A deleted namespace keeps its policy until it is gone, because its tombstones need the origin.
 
-use super::{Directory, Policy, namespaces::NamespaceRefusal};
+use super::{Directory, NamespaceClass, Policy, namespaces::NamespaceRefusal};
 use crate::{Feature, requests::RequestId};
-use quarry_wire::{grant::Class, ids::NamespaceId, object::ObjectPolicy};
+use quarry_wire::{ids::NamespaceId, object::ObjectPolicy};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -63,7 +63,7 @@ impl Directory {
         objects: ObjectPolicy,
     ) -> Result<NamespaceId, NamespaceRefusal> {
         let last = self.namespace_last;
-        let created = self.create_namespace(request, name, Policy { class: Class::Durable, ..policy });
+        let created = self.create_namespace(request, name, Policy { class: NamespaceClass::Durable, ..policy });
         let policies = self.object_policies.get_or_insert_default();
         // A repeated request returns an earlier namespace, whose policy must not change.
         if let Ok(id) = created

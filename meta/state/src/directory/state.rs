@@ -5,6 +5,7 @@ use super::{
     Cluster, DirectoryCommand, DirectoryOutcome, GenerationRefusal, InitRefusal, Node, SHARDS_MAX,
     extents::Lending,
     feed::Topic,
+    heads::Heads,
     index::{FeedIndex, MemoryIndex},
     lifecycle::Removals,
     members::Members,
@@ -88,6 +89,9 @@ pub struct Directory {
     /// Empty before state version 9. Snapshots store this field separately.
     #[serde(skip)]
     pub(super) removals: Removals,
+    /// Empty before state version 13. Snapshots store this field separately.
+    #[serde(skip)]
+    pub(super) heads: Heads,
 }
 
 impl Default for Directory {
@@ -127,6 +131,7 @@ impl Directory {
             has_version_13: false,
             origins: OriginRecords::default(),
             removals: Removals::default(),
+            heads: Heads::default(),
         }
     }
 
@@ -181,6 +186,7 @@ impl Directory {
                 DirectoryOutcome::Identified
             }
             DirectoryCommand::Namespace(command) => DirectoryOutcome::Namespace(self.apply_namespace(command)),
+            DirectoryCommand::SwapHead(swap) => DirectoryOutcome::Head(self.swap_head(swap)),
         }
     }
 

@@ -2,7 +2,7 @@
 //!
 //! Each state version appends fields (`snapshot.rs`). Indexes are not stored, so decoding rebuilds them.
 
-use super::{Directory, lifecycle::Removals, objects::OriginRecords};
+use super::{Directory, heads::Heads, lifecycle::Removals, objects::OriginRecords};
 use crate::{
     invariant::Violation,
     snapshot::{self, Machine, SnapshotError, StateHash},
@@ -69,7 +69,7 @@ impl snapshot::Stored for Directory {
     type Version10 = ();
     type Version11 = ();
     type Version12 = ();
-    type Version13 = ();
+    type Version13 = Heads;
 
     fn extensions(&self) -> (Option<&()>, Option<&Self::Objects>) {
         let durable = if self.is_objects_enabled() { Some(&()) } else { None };
@@ -112,11 +112,11 @@ impl snapshot::Stored for Directory {
         Self { has_version_12: true, ..self }
     }
 
-    fn extension_13(&self) -> Option<()> {
-        self.has_version_13.then_some(())
+    fn extension_13(&self) -> Option<impl Serialize> {
+        self.has_version_13.then_some(&self.heads)
     }
 
-    fn extended_13(self, (): ()) -> Self {
-        Self { has_version_13: true, ..self }
+    fn extended_13(self, heads: Heads) -> Self {
+        Self { heads, has_version_13: true, ..self }
     }
 }

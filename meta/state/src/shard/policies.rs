@@ -28,6 +28,14 @@ pub(super) struct QuotaLeft {
 /// Maximum quota headroom in bytes, so that a large namespace does not give up an eighth of its values.
 const QUOTA_HEADROOM_MAX: u64 = 1 << 30;
 
+impl Shard {
+    /// Whether the namespace has the class `memory`, whose values are never evicted.
+    #[must_use]
+    pub fn is_memory(&self, namespace: NamespaceId) -> bool {
+        self.namespaces.get(&namespace).is_some_and(|known| known.policy.is_memory())
+    }
+}
+
 impl Policies for Shard {
     fn namespace(&self, id: NamespaceId) -> Option<&Namespace> {
         Self::namespace(self, id)
@@ -39,8 +47,8 @@ impl Policies for Shard {
 
     fn quota_left(&self, namespace: NamespaceId, watermark: u16) -> Option<QuotaLeft> {
         let (limit, _) = self.quota_of(namespace)?;
-        // Eviction frees no quota of a durable namespace.
-        if self.is_durable(namespace) {
+        // Eviction frees no quota of any other class.
+        if self.is_durable(namespace) || self.is_memory(namespace) {
             return None;
         }
         let used = self.used.get(&namespace).copied().unwrap_or(0);

@@ -20,7 +20,7 @@ pub enum EvictRefusal {
         grant: GrantId,
     },
     /// The slab's class forbids eviction.
-    #[error("the slab of the grant {grant} is of class {class:?}: only Cache is evicted")]
+    #[error("the slab of the grant {grant} is of class {class:?}, in a namespace that is not evicted")]
     NotCache {
         /// The requested grant.
         grant: GrantId,

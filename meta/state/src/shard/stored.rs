@@ -148,7 +148,7 @@ impl snapshot::Stored for Shard {
         Self { charges: charges.recounted(), has_version_12: true, ..self }
     }
 
-    fn extension_13(&self) -> Option<()> {
+    fn extension_13(&self) -> Option<impl Serialize> {
         self.has_version_13.then_some(())
     }
 

@@ -100,7 +100,7 @@ impl Bench {
             other => panic!("{other:?}"),
         }
     }
-    fn create(&mut self, random: u64, name: &str) -> Result<NamespaceId, NamespaceRefusal> {
+    pub(crate) fn create(&mut self, random: u64, name: &str) -> Result<NamespaceId, NamespaceRefusal> {
         let request = RequestId { at: self.directory.log_time(), random };
         self.create_as(request, name, Policy::new(Class::Cache, 2))
     }

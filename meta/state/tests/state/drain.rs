@@ -5,7 +5,7 @@ use crate::bench::{
     version, writer,
 };
 use quarry_meta_state::{
-    directory::{FeedChange, Labels, Policy, Standing},
+    directory::{FeedChange, Labels, NamespaceClass, Policy, Standing},
     shard::{
         ColdVictim, CommitRefusal, Mode, Need, ShardCommand, Version9Command, Watermarks,
         drain::{Job, Limits, Obstacle, OpenGrant, Remaining, Step},
@@ -159,6 +159,17 @@ fn a_full_cache_loses_only_its_coldest_values() {
     let kept: Vec<u32> = (0..slabs).filter(|index| it.holders(&format!("slab{index}")) == [2].into()).collect();
     assert_eq!(kept, Vec::from_iter(slabs / 2..slabs));
     assert_eq!((it.remaining(1), it.bench.shard.values()), (Remaining::default(), (slabs / 2 * SLOTS) as usize));
+}
+
+#[test]
+fn values_of_the_class_memory_stay_on_a_draining_node_if_no_other_has_room() {
+    let mut it = Drain::new(2, Policy { class: NamespaceClass::Memory, ..Policy::new(Class::Cache, 1) });
+    it.fill("one", 1);
+    it.fill("two", 2);
+    let values = it.bench.shard.values();
+    it.drain(1);
+    assert_eq!(it.pass().last(), Some(&Step::Leave(Obstacle::NoRoom)));
+    assert_eq!(it.bench.shard.values(), values);
 }
 
 #[test]

@@ -4,7 +4,7 @@ use crate::bench::{
     Bench, EXTENTS, GEN, META, REGION_BYTES, SLOT, SPACE, TTL, attested, entry, evict_leased, key, writer,
 };
 use quarry_meta_state::{
-    directory::{FeedChange, Labels, Policy, Standing},
+    directory::{FeedChange, Labels, NamespaceClass, Policy, Standing},
     shard::{
         CommitRefusal, Committed, EvictRefusal, Evicted, GrantRefusal, GrantRequest, Mode, Need, ShardCommand,
         ShardOutcome, Shortage, Victim, Watermarks, plan::Bounds,
@@ -294,6 +294,22 @@ fn a_cache_namespace_at_its_quota_evicts_its_own_oldest_slabs() {
     assert_eq!(victims(&bench, &shortages, &leased), []);
     assert_eq!(bench.grant(4).slots, SlotCount(4), "quarantined memory does not count against the quota");
     bench.drain();
+}
+
+#[test]
+fn the_class_memory_is_never_evicted_and_its_full_quota_is_final() {
+    let quota = 16 * u64::from(SLOT);
+    let policy = Policy { class: NamespaceClass::Memory, quota_bytes: Some(quota), ..Policy::new(Class::Cache, 1) };
+    let mut bench = Bench::with(1, policy, 1);
+    let slabs: Vec<Grant> = (0..8).map(|number| filled(&mut bench, &format!("{number}-"), 2)).collect();
+    let refused = GrantRefusal::Quota { limit: quota, used: quota, asked: SLOT.into(), comes_back: false };
+    assert_eq!(bench.plan(1), Err(refused));
+
+    let shortages = &BTreeSet::from([Shortage { namespace: SPACE, slot_size: SlotSize(SLOT) }]);
+    let (at_quota, incoming) = (&BTreeSet::from([SPACE]), &BTreeMap::new());
+    let need = Need { watermarks: Watermarks::most(1), shortages, wanted: None, at_quota, incoming };
+    assert_eq!(bench.victims(need, |_| 0), []);
+    assert!(matches!(evict(&mut bench, &[slabs[0].id])[..], [Err(EvictRefusal::NotCache { .. })]));
 }
 
 #[test]

@@ -12,6 +12,7 @@ mod earlier_versions;
 mod evict;
 mod feed;
 mod grants;
+mod heads;
 mod lending;
 mod members;
 mod metadata;

@@ -6,7 +6,7 @@ use crate::stderr;
 use clap::{ValueEnum, error::ErrorKind};
 use quarry_client::{
     CallError, ClusterError, ConnectError, DeleteError, GetError, NamespaceError, ObjectError, OriginFailureKind,
-    PutError, UploadState,
+    PutError, UploadState, weights::WeightsError,
 };
 use quarry_proto::{refusal::Refusal, v1::node_refused::Reason};
 use serde_json::{Value, json};
@@ -387,6 +387,25 @@ impl From<DeleteError> for Failure {
             DeleteError::CompareFailed { .. } => Code::Conflict,
             DeleteError::Indeterminate { .. } => Code::Unavailable,
             DeleteError::Call(call) => return by_call(call, &error),
+            _ => Code::Error,
+        };
+        Self::new(code, error)
+    }
+}
+impl From<WeightsError> for Failure {
+    fn from(error: WeightsError) -> Self {
+        let code = match error {
+            WeightsError::Namespace(namespace) => return namespace.into(),
+            WeightsError::Call(call) => return call.into(),
+            WeightsError::Put(put) => return put.into(),
+            WeightsError::Get(get) => return get.into(),
+            WeightsError::Delete(delete) => return delete.into(),
+            WeightsError::Invalid { .. } => Code::Usage,
+            WeightsError::Fenced { .. } | WeightsError::Superseded { .. } | WeightsError::StepBehind { .. } => {
+                Code::Conflict
+            }
+            WeightsError::NotFound { .. } => Code::NotFound,
+            WeightsError::Timeout { .. } => Code::Unavailable,
             _ => Code::Error,
         };
         Self::new(code, error)

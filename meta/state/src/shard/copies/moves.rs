@@ -104,7 +104,7 @@ impl Shard {
             purpose,
             writer: WriterId::HOLDERS,
             namespace,
-            class: policy.class,
+            class: policy.slab_class(),
             least: 1,
             slot_size,
             slots,

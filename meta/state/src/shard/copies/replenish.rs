@@ -197,7 +197,7 @@ impl Shard {
     /// Unlike `short_slots`, this includes a namespace that is being deleted, because the delete may be called off.
     fn has_short_values(&self, slab: &Slab) -> bool {
         let policy = self.namespaces.get(&slab.grant.namespace).map(|known| known.policy);
-        let wanted = policy.filter(|policy| policy.class == Class::Cache).map_or(0, |policy| policy.copies);
+        let wanted = policy.filter(|policy| policy.slab_class() == Class::Cache).map_or(0, |policy| policy.copies);
         slots_short_of(slab, wanted.into()).next().is_some()
     }
 
@@ -258,7 +258,7 @@ impl Shard {
 
     /// The copies that a `cache` namespace wants; 0 for any other namespace.
     fn cache_copies(&self, namespace: NamespaceId) -> usize {
-        let cache = self.namespace(namespace).filter(|known| known.policy.class == Class::Cache);
+        let cache = self.namespace(namespace).filter(|known| known.policy.slab_class() == Class::Cache);
         cache.map_or(0, |known| known.policy.copies.into())
     }
 
@@ -380,8 +380,10 @@ impl Planner<'_> {
         if self.placer.move_places(self.at, group.slot_size, 1, &[node], &self.limits.draining_extents).is_none() {
             return 0;
         }
-        // Writers need no reserve on a node where they can borrow, or where they get no grants.
-        if self.limits.lendable.contains_key(&node) || self.memory.is_drained(node) {
+        // Writers need no reserve on a node where they can borrow, or where they get no grants. The class `memory` may
+        // take the reserve, which eviction then restores at the expense of caches.
+        let is_memory = self.policies.namespace(group.namespace).is_some_and(|it| it.policy.is_memory());
+        if is_memory || self.limits.lendable.contains_key(&node) || self.memory.is_drained(node) {
             return room.free / slot_bytes;
         }
         let reserve = room.part(self.limits.reserve());

@@ -47,7 +47,8 @@ impl Shard {
     /// Whether the catalog decides which values of `namespace` exist.
     #[must_use]
     pub fn is_durable(&self, namespace: NamespaceId) -> bool {
-        self.durable.enabled && self.namespaces.get(&namespace).is_some_and(|it| it.policy.class == Class::Durable)
+        self.durable.enabled
+            && self.namespaces.get(&namespace).is_some_and(|it| it.policy.slab_class() == Class::Durable)
     }
 
     /// Removes the current value of a key of either class, if it has one, and releases its slots and pages.

@@ -54,7 +54,7 @@ impl Shard {
     pub fn namespace_names(&self) -> BTreeMap<NamespaceId, String> {
         let mut names = self.history.former_names.clone();
         for namespace in
-            self.namespaces.values().filter(|it| it.policy.class == Class::Durable && !self.is_deleted(it.id))
+            self.namespaces.values().filter(|it| it.policy.slab_class() == Class::Durable && !self.is_deleted(it.id))
         {
             names.add(namespace.id, &namespace.name);
         }

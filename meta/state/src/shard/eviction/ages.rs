@@ -103,7 +103,7 @@ struct Queue {
 
 /// The part of its queue in which a slab belongs.
 enum Part {
-    /// Neither, because it has no copy left in the scope.
+    /// Neither, because it has no copy left in the scope, or is never evicted.
     None,
     Young(LogTime),
     Old(Old),
@@ -277,7 +277,7 @@ impl SlabView<'_> {
     fn part_of(&self, slab: &Slab, scope: Scope, now: LogTime, used: SlabUse, inherited: SlabUse) -> Part {
         let id = slab.grant.id.sequence;
         let bytes = scope.bytes_of(slab);
-        if bytes == 0 && !slab.phase.is_live() {
+        if bytes == 0 && !slab.phase.is_live() || self.is_memory(slab) {
             return Part::None;
         }
         if !self.is_evictable(slab) {

@@ -6,6 +6,7 @@
 use super::{candidates::NEW_FOR, cold::Cold};
 use crate::{
     cow_arc::CowArc,
+    directory::Namespace,
     ordered::Map,
     shard::{
         Shard,
@@ -34,6 +35,7 @@ pub(in crate::shard) struct SlabView<'a> {
     pub(super) used: &'a BTreeMap<NamespaceId, u64>,
     /// The ID that the next slab will get.
     pub(super) next_slab: Ordinal,
+    namespaces: &'a BTreeMap<NamespaceId, Namespace>,
     cold: &'a Cold,
     objects: &'a Objects,
     horizon: LogTime,
@@ -50,6 +52,7 @@ impl Shard {
             occupancy: &self.occupancy,
             used: &self.used,
             next_slab: self.next_grant().sequence,
+            namespaces: &self.namespaces,
             cold: &self.cold,
             objects: &self.objects,
             horizon: self.horizon,
@@ -77,7 +80,12 @@ impl SlabView<'_> {
 
     /// Whether the slab's values are expendable or also in journals.
     pub(in crate::shard) fn has_evictable_class(&self, slab: &Slab) -> bool {
-        slab.grant.class == Class::Cache || self.is_durable_enabled
+        (slab.grant.class == Class::Cache || self.is_durable_enabled) && !self.is_memory(slab)
+    }
+
+    /// Whether the slab's namespace has the class `memory`.
+    pub(in crate::shard) fn is_memory(&self, slab: &Slab) -> bool {
+        self.namespaces.get(&slab.grant.namespace).is_some_and(|known| known.policy.is_memory())
     }
 
     /// Implements [`Shard::is_speculative`].

@@ -78,7 +78,7 @@ impl Shard {
                 let copies = namespace.policy.copies;
                 self.follow_removal(namespace.id, None);
                 // A new position tells the data nodes the name.
-                if namespace.policy.class == Class::Durable && !self.namespaces.contains_key(&namespace.id) {
+                if namespace.policy.slab_class() == Class::Durable && !self.namespaces.contains_key(&namespace.id) {
                     // Data nodes receive the names of namespaces with each new history position, so this makes one.
                     self.history.record_change();
                 }

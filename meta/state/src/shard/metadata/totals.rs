@@ -43,7 +43,10 @@ impl Shard {
     #[must_use]
     pub fn metadata_per_slot(&self, namespace: NamespaceId, slot_size: SlotSize) -> Option<u64> {
         let policy = self.namespace(namespace)?.policy;
-        Some(sizes::reserved_slot(policy.class, slot_size, policy.copies) + sizes::SLOT * u64::from(policy.copies))
+        Some(
+            sizes::reserved_slot(policy.slab_class(), slot_size, policy.copies)
+                + sizes::SLOT * u64::from(policy.copies),
+        )
     }
 
     /// *Metadata is bounded*: the ledgers match the records. The catalog and the objects check theirs with their indexes.

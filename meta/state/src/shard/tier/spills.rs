@@ -144,7 +144,7 @@ impl<'a> SpillPlanner<'a> {
     pub fn unspilled(self, id: Ordinal, targets: &SpillTargets, writing: Writing) -> Option<Unspilled> {
         let slab = self.slabs.get(&id).filter(|slab| slab.grant.class == Class::Cache)?;
         let grant = &slab.grant;
-        let namespace = self.policies.namespace(grant.namespace)?;
+        let namespace = self.policies.namespace(grant.namespace).filter(|it| !it.policy.is_memory())?;
         // An open grant is queued before its values arrive. A load is not, because its values come from a disk.
         let may_get_values = writing == Writing::First && slab.phase.is_live() && grant.purpose != Purpose::Load;
         let holders = grant.holders.iter().enumerate().filter_map(|(index, holder)| {

@@ -200,7 +200,7 @@ impl Shard {
             purpose: Purpose::Write,
             writer: requested.writer,
             namespace: requested.namespace,
-            class: policy.class,
+            class: policy.slab_class(),
             least: policy.least,
             slot_size: requested.slot_size,
             slots: requested.slots,
@@ -343,10 +343,15 @@ impl Shard {
         let Some((limit, _)) = self.quota_of(namespace) else { return Ok(()) };
         let used = self.quota_used(namespace).saturating_add(planned);
         if used.saturating_add(requested) > limit {
-            let is_cache = self.namespaces.get(&namespace).is_some_and(|known| known.policy.class == Class::Cache);
-            // Eviction frees the quota of a cache. A durable namespace regains only the unused slots of its grants, its
+            let is_cache =
+                self.namespaces.get(&namespace).is_some_and(|known| known.policy.slab_class() == Class::Cache);
+            // Eviction frees the quota of a cache. Any other namespace regains only the unused slots of its grants, its
             // tombstones and the pages of uploaded objects.
-            let kept = self.durable.catalog.stored_bytes(namespace) - self.reclaimable_bytes(namespace);
+            let kept = if self.is_memory(namespace) {
+                self.quota_used(namespace).saturating_sub(self.unused.of_namespace(namespace))
+            } else {
+                self.durable.catalog.stored_bytes(namespace) - self.reclaimable_bytes(namespace)
+            };
             return Err(GrantRefusal::Quota {
                 limit,
                 used,

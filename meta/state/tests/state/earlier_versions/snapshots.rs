@@ -101,7 +101,7 @@ fn the_directory_writes_version_6_until_its_first_namespace_of_objects() {
     let bytes = bench.directory.encode();
     let decoded = Directory::decode(&bytes).unwrap();
     assert_eq!((bytes[4], Vec::from_iter(decoded.object_policies())), (8, vec![(saved, &objects)]));
-    assert_eq!(decoded.namespace(saved).unwrap().policy.class, Class::Durable);
+    assert_eq!(decoded.namespace(saved).unwrap().policy.slab_class(), Class::Durable);
     // A different hash means that the snapshot format changed, which requires a new state version.
     assert_eq!(hex::encode(decoded.hash()), "fff02a2312527060dd890f0793aa36a0b16c5a8577bc4a24dd54a77ec4d2be05");
 }

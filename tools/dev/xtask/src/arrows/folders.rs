@@ -11,7 +11,7 @@ const LAYERS: [(&str, &str); 3] = [
     (
         "client/src",
         "gather checksum types error metrics stats config session limits endpoints read write shared namespace client \
-         objects blocks",
+         objects blocks weights",
     ),
     (
         "datanode/src",

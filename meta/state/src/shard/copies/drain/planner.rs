@@ -2,7 +2,7 @@
 //! the [`Backlog`] of its last scan is used up.
 //!
 //! Last copies go first, the most recently used slab first. They take free memory, then borrow, then evict colder slabs,
-//! and are dropped if none is left. A value with a copy elsewhere takes only spare memory, and otherwise stays: a second
+//! and are dropped if none is left, unless their class is `memory`. A value with a copy elsewhere takes only spare memory, and otherwise stays: a second
 //! copy is not worth another value. Quotas do not apply, because a drain adds no value.
 //!
 //! To *borrow* is to ask the directory for another extent. A value of the backlog is *outdated* if it can no longer
@@ -382,6 +382,9 @@ impl Planner<'_> {
         }
         if limits.is_busy {
             return Some(Step::Wait);
+        }
+        if self.policies.namespace(group.namespace).is_some_and(|it| it.policy.is_memory()) {
+            return Some(Step::Leave(Obstacle::NoRoom));
         }
         let mut dropped = Batch::default();
         while !dropped.is_full()

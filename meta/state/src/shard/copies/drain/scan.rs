@@ -170,7 +170,9 @@ fn drain_backlog(
         }
         if !slab.phase.is_live() {
             let slots = slab.values().map(|(slot, _)| slot).filter(|slot| !is_left_to_disk(slab, *slot));
-            add_sources(view.memory, &mut backlog, slab, slots, Recency::of(slab, &last_used), silent);
+            // Values that are never evicted displace any that may be.
+            let recency = Recency::of(slab, |id| if view.is_memory(slab) { LogTime(u64::MAX) } else { last_used(id) });
+            add_sources(view.memory, &mut backlog, slab, slots, recency, silent);
             continue;
         }
         backlog.written.extend(draining);

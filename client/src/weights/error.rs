@@ -1,0 +1,97 @@
+//! The errors of live weights.
+
+use super::head::VersionId;
+use crate::error::{CallError, DeleteError, GetError, NamespaceError, PutError};
+use quarry_proto::cause::Cause;
+
+/// Why a call about weights failed.
+#[derive(Clone, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum WeightsError {
+    /// A name, a namespace or a tensor is unusable.
+    #[error("{why}")]
+    Invalid {
+        /// The cause.
+        why: String,
+    },
+    /// Another trainer has taken the model over, so this client can no longer change it.
+    #[error("another trainer has taken over the model {model:?}: stop this one, or restart it to take the model back")]
+    Fenced {
+        /// The model's name.
+        model: String,
+    },
+    /// A later attempt of this client has replaced this one, or the model was removed meanwhile.
+    #[error("step {step} was not published, because a later publish or a removal of the model has replaced it")]
+    Superseded {
+        /// The step of the attempt.
+        step: u64,
+    },
+    /// The step is lower than that of the current version.
+    #[error(
+        "the model is at step {current}, so step {step} would move its servers back: to do that, publish with rewind"
+    )]
+    StepBehind {
+        /// The step to publish.
+        step: u64,
+        /// The step of the current version.
+        current: u64,
+    },
+    /// The model does not have the version, or has none at all.
+    #[error("the model {model:?} has no version{}", version.map_or_else(String::new, |it| format!(" {it}")))]
+    NotFound {
+        /// The model's name.
+        model: String,
+        /// The version that was asked for.
+        version: Option<VersionId>,
+    },
+    /// Some values of the version have no copy left.
+    #[error("version {version} is lost, because some of its values have no copy left: publish it again")]
+    Lost {
+        /// The version.
+        version: VersionId,
+    },
+    /// A wait has ended.
+    #[error("{what} in time")]
+    Timeout {
+        /// What has not happened.
+        what: String,
+    },
+    /// A head or a manifest is damaged, or has the format of a later release.
+    #[error("{what} cannot be read by this release: {why}")]
+    Unreadable {
+        /// The record.
+        what: &'static str,
+        /// The cause.
+        why: String,
+    },
+    /// The namespace cannot be opened, or the cluster's upgrade is unfinished.
+    #[error(transparent)]
+    Namespace(#[from] NamespaceError),
+    /// A call to the meta nodes failed.
+    #[error(transparent)]
+    Call(CallError),
+    /// A value was not written.
+    #[error(transparent)]
+    Put(#[from] PutError),
+    /// A value was not read.
+    #[error(transparent)]
+    Get(#[from] GetError),
+    /// A value was not deleted.
+    #[error(transparent)]
+    Delete(#[from] DeleteError),
+}
+
+impl WeightsError {
+    pub(super) fn invalid(why: impl Into<String>) -> Self {
+        Self::Invalid { why: why.into() }
+    }
+}
+
+impl From<CallError> for WeightsError {
+    fn from(error: CallError) -> Self {
+        match &error {
+            CallError::Refused(it) if Cause::of(it) == Cause::StateVersion => NamespaceError::UpgradeUnfinished.into(),
+            _ => Self::Call(error),
+        }
+    }
+}

@@ -1,0 +1,241 @@
+//! A model's head: its kept versions, its trainer and the attempt in progress. Decides how each step changes it. No I/O.
+//!
+//! A version or attempt that the head does not name is *retired*, and no step names it again. Every step is idempotent, so
+//! a caller whose swap has had no reply decides again.
+
+use super::error::WeightsError;
+use serde::{Deserialize, Serialize};
+use std::{fmt, str::FromStr};
+
+const FORMAT: u32 = 1;
+/// The current version and the one before it.
+const VERSIONS_KEPT: usize = 2;
+
+/// Names a version: its step and a random number, written as in `100-9f2c41d07a3be655`.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
+pub struct VersionId {
+    pub(super) step: u64,
+    /// Never 0.
+    pub(super) random: u64,
+}
+
+impl VersionId {
+    /// The step that the trainer has given.
+    #[must_use]
+    pub const fn step(self) -> u64 {
+        self.step
+    }
+}
+
+impl fmt::Display for VersionId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}-{:016x}", self.step, self.random)
+    }
+}
+
+impl FromStr for VersionId {
+    type Err = WeightsError;
+
+    fn from_str(text: &str) -> Result<Self, WeightsError> {
+        let parse = |(step, random): (&str, &str)| {
+            Some(Self { step: step.parse().ok()?, random: u64::from_str_radix(random, 16).ok()? })
+        };
+        let invalid =
+            || WeightsError::invalid(format!("expected a version such as 100-9f2c41d07a3be655, found {text:?}"));
+        text.trim().split_once('-').and_then(parse).ok_or_else(invalid)
+    }
+}
+
+/// A publish in progress. The rank that begins it sends it to the others.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Attempt {
+    pub(super) id: VersionId,
+    /// The head's revision when it began.
+    pub(super) revision: u64,
+}
+
+/// A published version.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct VersionInfo {
+    /// Its name.
+    pub id: VersionId,
+    /// The size of its tensors.
+    pub bytes: u64,
+    /// When it was published, in milliseconds since the Unix epoch on the trainer's clock.
+    pub published_ms: u64,
+    /// See [`Attempt::revision`].
+    pub(super) revision: u64,
+    /// Its packs and the parts of its manifest.
+    pub(super) values: usize,
+    pub(super) manifest_parts: usize,
+}
+
+impl VersionInfo {
+    pub(super) const fn attempt(&self) -> Attempt {
+        Attempt { id: self.id, revision: self.revision }
+    }
+}
+
+/// Whether a publish may have a lower step than the current version.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Rewind {
+    /// Fail with [`WeightsError::StepBehind`].
+    Refuse,
+    /// Move the servers back.
+    Allow,
+}
+
+/// A client as the trainer of one model.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Trainer<'a> {
+    pub(super) model: &'a str,
+    pub(super) claim: u64,
+    /// Whether the head has had its claim. Another claim there then fences it.
+    pub(super) has_claimed: bool,
+}
+
+/// The default stands for a model without a head.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Head {
+    format: u32,
+    claim: u64,
+    attempt: Option<VersionId>,
+    /// The current one is last.
+    pub(super) versions: Vec<VersionInfo>,
+}
+
+impl Head {
+    pub(super) fn decode(content: &[u8]) -> Result<Self, WeightsError> {
+        let unreadable = |why| WeightsError::Unreadable { what: "the model's head", why };
+        if content.is_empty() {
+            return Ok(Self::default());
+        }
+        let head: Self = serde_json::from_slice(content).map_err(|error| unreadable(error.to_string()))?;
+        if head.format == FORMAT { Ok(head) } else { Err(unreadable(format!("it has format {}", head.format))) }
+    }
+
+    pub(super) fn encode(&self) -> Vec<u8> {
+        if self.exists() { serde_json::to_vec(self).expect("a head has only numbers") } else { Vec::new() }
+    }
+
+    pub(super) const fn exists(&self) -> bool {
+        self.format != 0
+    }
+
+    pub(super) fn current(&self) -> Option<VersionInfo> {
+        self.versions.last().copied()
+    }
+
+    pub(super) fn version(&self, id: VersionId) -> Option<VersionInfo> {
+        self.versions.iter().find(|version| version.id == id).copied()
+    }
+
+    pub(super) fn has_retired(&self, id: VersionId) -> bool {
+        self.attempt != Some(id) && self.version(id).is_none()
+    }
+
+    /// Claims the model, and retires any earlier attempt. A refused step fences no other trainer.
+    pub(super) fn begin(&self, trainer: Trainer<'_>, id: VersionId, rewind: Rewind) -> Result<Self, WeightsError> {
+        self.check_claim(trainer)?;
+        if let Some(current) = self.current().filter(|it| id.step < it.id.step && rewind == Rewind::Refuse) {
+            return Err(WeightsError::StepBehind { step: id.step, current: current.id.step });
+        }
+        Ok(Self { format: FORMAT, claim: trainer.claim, attempt: Some(id), versions: self.versions.clone() })
+    }
+
+    pub(super) fn commit(&self, trainer: Trainer<'_>, version: VersionInfo) -> Result<Self, WeightsError> {
+        if self.version(version.id).is_some() {
+            return Ok(self.clone());
+        }
+        if self.attempt != Some(version.id) {
+            self.check_claim(trainer)?;
+            return Err(WeightsError::Superseded { step: version.id.step });
+        }
+        let kept = &self.versions[self.versions.len().saturating_sub(VERSIONS_KEPT - 1)..];
+        Ok(Self { attempt: None, versions: [kept, &[version]].concat(), ..*self })
+    }
+
+    pub(super) fn abort(&self, id: VersionId) -> Self {
+        Self { attempt: self.attempt.filter(|attempt| *attempt != id), ..self.clone() }
+    }
+
+    /// Makes a kept version the current one. This claims nothing, so the trainer's next publish replaces it.
+    pub(super) fn activate(&self, trainer: Trainer<'_>, id: VersionId) -> Result<Self, WeightsError> {
+        self.check_claim(trainer)?;
+        self.version(id)
+            .ok_or_else(|| WeightsError::NotFound { model: trainer.model.to_owned(), version: Some(id) })?;
+        let mut head = self.clone();
+        head.versions.sort_by_key(|version| version.id == id);
+        Ok(head)
+    }
+
+    fn check_claim(&self, trainer: Trainer<'_>) -> Result<(), WeightsError> {
+        if trainer.has_claimed && self.exists() && self.claim != trainer.claim {
+            return Err(WeightsError::Fenced { model: trainer.model.to_owned() });
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const OLD: Trainer<'_> = Trainer { model: "m", claim: 1, has_claimed: true };
+    const NEW: Trainer<'_> = Trainer { model: "m", claim: 2, has_claimed: false };
+
+    fn version(step: u64) -> VersionInfo {
+        let id = VersionId { step, random: step + 100 };
+        VersionInfo { id, bytes: 8, published_ms: 0, revision: step, values: 2, manifest_parts: 1 }
+    }
+
+    fn published(steps: &[u64]) -> Head {
+        let publish = |head: Head, step: &u64| {
+            head.begin(OLD, version(*step).id, Rewind::Refuse).unwrap().commit(OLD, version(*step)).unwrap()
+        };
+        steps.iter().fold(Head::default(), publish)
+    }
+
+    #[test]
+    fn the_last_two_versions_stay_and_a_repeated_commit_changes_nothing() {
+        let head = published(&[1, 2, 3]);
+        assert_eq!(head.versions, [version(2), version(3)]);
+        assert!(head.has_retired(version(1).id));
+        assert_eq!(head.commit(OLD, version(2)).unwrap(), head);
+    }
+
+    #[test]
+    fn a_new_trainer_fences_the_old_one_and_retires_its_attempt() {
+        let running = published(&[1]).begin(OLD, version(2).id, Rewind::Refuse).unwrap();
+        assert!(!running.has_retired(version(2).id));
+        let head = running.begin(NEW, version(3).id, Rewind::Refuse).unwrap();
+        assert!(head.has_retired(version(2).id));
+        assert!(matches!(head.commit(OLD, version(2)), Err(WeightsError::Fenced { .. })));
+        assert!(matches!(head.begin(OLD, version(4).id, Rewind::Allow), Err(WeightsError::Fenced { .. })));
+        assert!(matches!(head.activate(OLD, version(1).id), Err(WeightsError::Fenced { .. })));
+        assert_eq!(head.abort(version(2).id), head);
+    }
+
+    #[test]
+    fn only_a_rewind_lowers_the_step() {
+        let begin = |step, rewind| published(&[5]).begin(NEW, VersionId { step, random: 7 }, rewind);
+        assert!(matches!(begin(4, Rewind::Refuse), Err(WeightsError::StepBehind { step: 4, current: 5 })));
+        assert!(begin(4, Rewind::Allow).is_ok() && begin(5, Rewind::Refuse).is_ok());
+    }
+
+    #[test]
+    fn only_a_kept_version_can_be_activated() {
+        let head = published(&[1, 2, 3]);
+        assert_eq!(head.activate(NEW, version(2).id).unwrap().versions, [version(3), version(2)]);
+        assert!(matches!(head.activate(NEW, version(1).id), Err(WeightsError::NotFound { .. })));
+    }
+
+    #[test]
+    fn the_stored_form_of_a_head_stays_readable() {
+        let stored = r#"{"format":1,"claim":1,"attempt":null,"versions":[{"id":{"step":1,"random":101},"bytes":8,"published_ms":0,"revision":1,"values":2,"manifest_parts":1}]}"#;
+        assert_eq!(Head::decode(stored.as_bytes()).unwrap(), published(&[1]));
+        assert!(Head::decode(stored.replace(r#""format":1"#, r#""format":2"#).as_bytes()).is_err());
+        assert_eq!(version(1).id.to_string().parse::<VersionId>().unwrap(), version(1).id);
+    }
+}

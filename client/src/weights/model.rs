@@ -1,0 +1,155 @@
+//! The calls about one model's head and keys, which trainers and readers share.
+
+use super::{
+    error::WeightsError,
+    head::{Head, Trainer, VersionId, VersionInfo},
+    keys::Keys,
+};
+use crate::{
+    boxed,
+    endpoints::buffers::Buffers,
+    namespace::Namespace,
+    session::{Session, control::DIRECTORY},
+    types::Availability,
+};
+use bytes::Bytes;
+use quarry_proto::{rpc, v1};
+use quarry_wire::{grant::Class, key::Key, units::millis};
+use std::{sync::OnceLock, time::Duration};
+use tokio::time::Instant;
+
+/// One model in a namespace.
+#[derive(Debug)]
+pub(super) struct Model {
+    pub(super) namespace: Namespace,
+    pub(super) name: String,
+    pub(super) keys: Keys,
+    /// The registered memory through which packs move, from its first use on.
+    pub(super) window: OnceLock<Buffers>,
+}
+
+/// A head as it was read.
+pub(super) struct Seen {
+    pub(super) revision: u64,
+    pub(super) head: Head,
+}
+
+impl TryFrom<v1::Head> for Seen {
+    type Error = WeightsError;
+
+    fn try_from(reply: v1::Head) -> Result<Self, WeightsError> {
+        Ok(Self { revision: reply.revision, head: Head::decode(&reply.content)? })
+    }
+}
+
+impl Model {
+    pub(super) fn session(&self) -> &Session {
+        &self.namespace.shared().session
+    }
+
+    /// This client as the model's trainer. All its handles are the same one.
+    pub(super) fn trainer(&self) -> Trainer<'_> {
+        let claimed = self.namespace.shared().claimed_models.lock();
+        let has_claimed = claimed.contains(&(self.namespace.info().id, self.name.clone()));
+        let (halves, _) = self.session().writer.0.as_chunks();
+        let claim = halves.iter().fold(0, |claim, half| claim ^ u64::from_le_bytes(*half));
+        Trainer { model: &self.name, claim, has_claimed }
+    }
+
+    pub(super) fn record_claim(&self) {
+        self.namespace.shared().claimed_models.lock().insert((self.namespace.info().id, self.name.clone()));
+    }
+
+    pub(super) fn not_found(&self, version: Option<VersionId>) -> WeightsError {
+        WeightsError::NotFound { model: self.name.clone(), version }
+    }
+
+    /// A request that only reads the head.
+    pub(super) fn watch_request(&self) -> v1::WatchHeadRequest {
+        let owner = self.session().writer_bytes.clone();
+        v1::WatchHeadRequest {
+            namespace: self.namespace.info().id.0,
+            name: self.name.clone(),
+            owner,
+            ..Default::default()
+        }
+    }
+
+    pub(super) async fn read(&self) -> Result<Seen, WeightsError> {
+        self.watch(0, Instant::now()).await
+    }
+
+    /// Reads the head once it is not at the revision `known`, or at `until`. It may return earlier.
+    #[boxed]
+    pub(super) async fn watch(&self, known: u64, until: Instant) -> Result<Seen, WeightsError> {
+        let session = self.session();
+        let wait: Duration = until.saturating_duration_since(Instant::now()).min(session.options.attempt_timeout / 2);
+        let wait_ms = u32::try_from(millis(wait)).unwrap_or(u32::MAX);
+        let call = rpc::watch_head(&v1::WatchHeadRequest { known, wait_ms, ..self.watch_request() });
+        // A wait outlasts an outage of the meta nodes that ends in time.
+        session.control.call_leader(DIRECTORY, call, until.max(session.deadline()? + wait)).await?.try_into()
+    }
+
+    /// Swaps the head until `decide` leaves it as it is.
+    #[boxed]
+    pub(super) async fn change(
+        &self,
+        decide: &(dyn Fn(&Head) -> Result<Head, WeightsError> + Sync),
+    ) -> Result<Seen, WeightsError> {
+        let deadline = self.session().deadline()?;
+        let mut seen = self.read().await?;
+        loop {
+            let next = decide(&seen.head)?;
+            if next == seen.head {
+                return Ok(seen);
+            }
+            let request = v1::SwapHeadRequest {
+                namespace: self.namespace.info().id.0,
+                name: self.name.clone(),
+                expected: seen.revision,
+                content: Bytes::from(next.encode()),
+            };
+            seen =
+                self.session().control.call_leader(DIRECTORY, rpc::swap_head(&request), deadline).await?.try_into()?;
+        }
+    }
+
+    pub(super) async fn readers(&self) -> Result<v1::ListReadersReply, WeightsError> {
+        let request = v1::ListReadersRequest { namespace: self.namespace.info().id.0, name: self.name.clone() };
+        Ok(self
+            .session()
+            .control
+            .call_leader(DIRECTORY, rpc::list_readers(&request), self.session().deadline()?)
+            .await?)
+    }
+
+    /// All keys that begin with `folder`.
+    #[boxed]
+    pub(super) async fn keys_in(&self, folder: &str) -> Result<Vec<Key>, WeightsError> {
+        let mut keys = Vec::new();
+        let mut after = None;
+        loop {
+            let page = self.namespace.list(folder, after.as_ref(), usize::MAX).await?;
+            keys.extend(page.entries.into_iter().map(|entry| entry.key));
+            after = page.after;
+            if after.is_none() {
+                return Ok(keys);
+            }
+        }
+    }
+
+    /// Whether each value of `version` has a copy, or is in the journal of a node that may return.
+    #[boxed]
+    pub(super) async fn is_whole(&self, version: &VersionInfo) -> Result<bool, WeightsError> {
+        let keys = self.keys_in(&self.keys.folder(version.attempt())).await?;
+        // A durable value stays listed when it is lost.
+        if self.namespace.info().class == Class::Durable {
+            for status in self.namespace.status_many(&keys).await {
+                if status?.is_none_or(|status| status.availability == Availability::Lost) {
+                    return Ok(false);
+                }
+            }
+        }
+        Ok(keys.len() >= version.values)
+    }
+}

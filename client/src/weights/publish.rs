@@ -1,0 +1,149 @@
+//! The steps of a trainer. One rank begins, all write, and the first one commits or aborts.
+
+use super::{
+    error::WeightsError,
+    handle::{POLL_PAUSE_MAX, Weights},
+    head::{Attempt, Head, Rewind, VersionId, VersionInfo},
+    layout::Layout,
+    tensor::Slice,
+    transfer::put,
+};
+use crate::{boxed, types::PutItem};
+use bytes::Bytes;
+use tokio::time::{Instant, sleep};
+
+/// The size of the values of a manifest.
+const MANIFEST_PART_BYTES: usize = 1 << 20;
+/// With more retired versions than this that a new leader cannot vouch for, a publish waits until it can. A fast trainer
+/// would otherwise fill its quota after a failover.
+const UNSURE_MAX: usize = 1;
+
+impl Weights {
+    /// Begins to publish a version, and deletes what earlier ones have left.
+    ///
+    /// A client's first attempt makes it the model's trainer, and fences the one before. Each attempt ends the last one.
+    ///
+    /// # Errors
+    /// [`WeightsError::Fenced`], [`WeightsError::StepBehind`], or a failed call.
+    #[boxed]
+    pub async fn begin(&self, step: u64, rewind: Rewind) -> Result<Attempt, WeightsError> {
+        let model = &self.model;
+        let id = VersionId { step, random: model.session().options.entropy.bits().max(1) };
+        let trainer = model.trainer();
+        let seen = model.change(&|head| head.begin(trainer, id, rewind)).await?;
+        model.record_claim();
+        let left = model.collect().await?;
+        if left.unsure > UNSURE_MAX {
+            sleep(left.unsure_for).await;
+            model.collect().await?;
+        }
+        Ok(Attempt { id, revision: seen.revision })
+    }
+
+    /// Writes the part of `rank`. `sources` are the slices that it gave for the layout, each with its elements in C order.
+    /// The client's timeout limits each batch of about 8 MiB.
+    ///
+    /// # Errors
+    /// [`WeightsError::Invalid`] if the slices do not match, or a failed put.
+    pub async fn write(
+        &self,
+        attempt: Attempt,
+        layout: &Layout,
+        rank: usize,
+        sources: &[(Slice, impl AsRef<[u8]>)],
+    ) -> Result<(), WeightsError> {
+        let sources = Vec::from_iter(sources.iter().map(|(slice, memory)| (slice, memory.as_ref())));
+        Box::pin(self.model.write_packs(attempt, layout, rank, &sources)).await
+    }
+
+    /// Makes the attempt the current version, if the cluster has all its values. It then deletes the retired versions that
+    /// no reader holds.
+    ///
+    /// # Errors
+    /// [`WeightsError::Lost`] if a rank has not written, or a value has no copy left; [`WeightsError::Fenced`];
+    /// [`WeightsError::Superseded`]. After a failed call, the version may or may not be published.
+    #[boxed]
+    pub async fn commit(&self, attempt: Attempt, layout: &Layout) -> Result<VersionInfo, WeightsError> {
+        let model = &self.model;
+        let manifest = Bytes::from(layout.encode());
+        let parts = manifest.chunks(MANIFEST_PART_BYTES).enumerate();
+        let items = Vec::from_iter(
+            parts.map(|(part, bytes)| PutItem::replace(model.keys.manifest(attempt, part), manifest.slice_ref(bytes))),
+        );
+        let version = VersionInfo {
+            id: attempt.id,
+            bytes: layout.bytes() as u64,
+            published_ms: model.session().options.clock.wall_ms(),
+            revision: attempt.revision,
+            values: layout.packs(None).len() + items.len(),
+            manifest_parts: items.len(),
+        };
+        put(model.namespace.clone(), items).await?;
+
+        let is_whole = model.is_whole(&version).await?;
+        let trainer = model.trainer();
+        let commit = |head: &Head| {
+            // A successor deletes the values of this attempt, so a refusal of the head names the real cause.
+            let next = head.commit(trainer, version)?;
+            if is_whole { Ok(next) } else { Err(WeightsError::Lost { version: version.id }) }
+        };
+        model.change(&commit).await?;
+        if let Err(error) = model.collect().await {
+            tracing::warn!(model = model.name, %error, "old weights not deleted; the next publish tries again");
+        }
+        Ok(version)
+    }
+
+    /// Ends an attempt that was not committed, and deletes its values. Otherwise the next [`begin`](Self::begin) does that.
+    ///
+    /// # Errors
+    /// A failed call.
+    #[boxed]
+    pub async fn abort(&self, attempt: Attempt) -> Result<(), WeightsError> {
+        self.model.change(&|head| Ok(head.abort(attempt.id))).await?;
+        self.model.collect().await.map(drop)
+    }
+
+    /// Makes a kept version the current one, until the next publish. Servers follow it like a new one.
+    ///
+    /// # Errors
+    /// [`WeightsError::NotFound`] if it is retired; [`WeightsError::Lost`]; [`WeightsError::Fenced`].
+    #[boxed]
+    pub async fn activate(&self, id: VersionId) -> Result<(), WeightsError> {
+        let model = &self.model;
+        let version = model.read().await?.head.version(id).ok_or_else(|| model.not_found(Some(id)))?;
+        self.check_whole(&version).await?;
+        let trainer = model.trainer();
+        model.change(&|head| head.activate(trainer, id)).await.map(drop)
+    }
+
+    /// Removes the model with all its versions. Servers keep the weights that they have, and a later publish may have any
+    /// step.
+    ///
+    /// # Errors
+    /// [`WeightsError::NotFound`] if nothing of it is left. [`WeightsError::Timeout`] if readers hold versions for longer
+    /// than the client's timeout; a repeat then deletes those.
+    #[boxed]
+    pub async fn remove(&self) -> Result<(), WeightsError> {
+        let model = &self.model;
+        let deadline = model.session().deadline()?;
+        let has_values = !model.namespace.list(&model.keys.prefix, None, 1).await?.entries.is_empty();
+        if !has_values && !model.read().await?.head.exists() {
+            return Err(model.not_found(None));
+        }
+        model.change(&|_| Ok(Head::default())).await?;
+        loop {
+            let left = model.collect().await?;
+            if left.unsure > 0 {
+                sleep(left.unsure_for).await;
+            } else if left.held == 0 {
+                return Ok(());
+            } else if Instant::now() < deadline {
+                sleep(POLL_PAUSE_MAX).await;
+            } else {
+                let what = "the model is removed, but its readers have not let go of all its values".to_owned();
+                return Err(WeightsError::Timeout { what });
+            }
+        }
+    }
+}

@@ -1,0 +1,170 @@
+//! Answers the calls about heads.
+
+use super::readers::{ReaderId, Readers};
+use crate::{
+    calls::{gate::Gate, refusals, refusals::unexpected_outcome},
+    groups::Groups,
+    service::validate::{check_namespace, check_upgraded},
+};
+use parking_lot::Mutex;
+use quarry_meta_state::{
+    Directory,
+    directory::{DirectoryCommand, DirectoryOutcome, HeadRefusal, HeadSwap},
+};
+use quarry_proto::{convert, refusal::Refusal, services::Heads, v1};
+use quarry_raft::Term;
+use quarry_trust::Caller;
+use quarry_wire::{
+    ids::NamespaceId,
+    limits::{
+        HEAD_BYTES_MAX, HEAD_NAME_BYTES_MAX, HEADS_PER_NAMESPACE_MAX, READER_ERROR_BYTES_MAX,
+        READERS_PER_NAMESPACE_MAX, SERVER_NAME_BYTES_MAX,
+    },
+};
+use std::{sync::Arc, time::Duration};
+use tokio::time::Instant;
+use tonic::{Request, Response, Status};
+
+/// The longest wait of a watch. A node that stops waits for its calls.
+const WAIT_MAX: Duration = Duration::from_secs(2);
+
+/// The gRPC service for heads.
+pub(crate) struct HeadsService {
+    gate: Arc<Gate>,
+    groups: Arc<Groups>,
+    readers: Mutex<Option<(Term, Readers)>>,
+}
+
+impl HeadsService {
+    pub(crate) const fn new(gate: Arc<Gate>, groups: Arc<Groups>) -> Self {
+        Self { gate, groups, readers: Mutex::new(None) }
+    }
+
+    async fn swap(&self, request: v1::SwapHeadRequest, deadline: Instant) -> Result<v1::Head, Refusal> {
+        let v1::SwapHeadRequest { name, expected, content, .. } = request;
+        let namespace = NamespaceId(request.namespace);
+        check_length("name", &name, HEAD_NAME_BYTES_MAX)?;
+        check_length("content", &content, HEAD_BYTES_MAX)?;
+        // A table that begins before the swap knows all readers of the version that the swap begins.
+        self.with_readers(|_| ())?;
+        self.groups.directory.read(check_upgraded)?;
+
+        let swap = HeadSwap { namespace, name: name.clone(), expected, content: content.into() };
+        match self.groups.directory.propose(DirectoryCommand::SwapHead(swap), deadline).await?.outcome {
+            DirectoryOutcome::Head(Err(HeadRefusal::TooMany)) => {
+                Err(refusals::too_large("models in a namespace", HEADS_PER_NAMESPACE_MAX, HEADS_PER_NAMESPACE_MAX + 1))
+            }
+            DirectoryOutcome::Head(_) => self.groups.directory.read(|directory| head(directory, namespace, name)),
+            other => Err(unexpected_outcome(&other)),
+        }
+    }
+
+    async fn watch(
+        &self,
+        request: v1::WatchHeadRequest,
+        caller: Caller,
+        deadline: Instant,
+    ) -> Result<v1::Head, Refusal> {
+        let v1::WatchHeadRequest { name, known, number, reader, .. } = request;
+        let namespace = NamespaceId(request.namespace);
+        let owner = convert::writer_id(&request.owner)?;
+        caller.is_writer(owner, "WatchHead")?;
+        check_length("name", &name, HEAD_NAME_BYTES_MAX)?;
+        self.confirm(namespace, deadline).await?;
+
+        // The reader is recorded before the head is read. A collector thus sees the hold, or the reader the retirement.
+        let id = ReaderId { head: name.clone(), owner, number };
+        match reader {
+            _ if number == 0 => {}
+            Some(reader) => self.record(namespace, id, reader)?,
+            None => self.with_readers(|readers| readers.remove(namespace, &id))?,
+        }
+        let until = deadline.min(Instant::now() + WAIT_MAX.min(Duration::from_millis(request.wait_ms.into())));
+        let has_changed = |state: &Directory| state.head(namespace, &name).map_or(0, |it| it.revision) != known;
+        self.groups.directory.wait_for(until, has_changed).await;
+        self.groups.directory.read(|directory| head(directory, namespace, name))
+    }
+
+    fn record(&self, namespace: NamespaceId, id: ReaderId, reader: v1::HeadReader) -> Result<(), Refusal> {
+        check_length("server", &reader.server, SERVER_NAME_BYTES_MAX)?;
+        check_length("error", &reader.error, READER_ERROR_BYTES_MAX)?;
+        if self.with_readers(|readers| readers.record(Instant::now(), namespace, id, reader))? {
+            return Ok(());
+        }
+        let limit = READERS_PER_NAMESPACE_MAX;
+        Err(refusals::too_large("readers of weights in a namespace", limit, limit + 1))
+    }
+
+    async fn heads(&self, namespace: NamespaceId, deadline: Instant) -> Result<v1::ListHeadsReply, Refusal> {
+        self.confirm(namespace, deadline).await?;
+        let heads = self.groups.directory.read(|directory| {
+            let heads = directory.heads(namespace);
+            heads
+                .map(|(name, it)| v1::Head { name: name.clone(), revision: it.revision, ..Default::default() })
+                .collect()
+        });
+        Ok(v1::ListHeadsReply { heads })
+    }
+
+    async fn readers(
+        &self,
+        request: v1::ListReadersRequest,
+        deadline: Instant,
+    ) -> Result<v1::ListReadersReply, Refusal> {
+        let namespace = NamespaceId(request.namespace);
+        self.confirm(namespace, deadline).await?;
+        self.with_readers(|readers| readers.list(Instant::now(), namespace, &request.name))
+    }
+
+    /// Makes the following reads linearizable.
+    async fn confirm(&self, namespace: NamespaceId, deadline: Instant) -> Result<(), Refusal> {
+        self.groups.directory.read_linearized(deadline, |directory, _| check_namespace(directory, namespace)).await?
+    }
+
+    /// Uses the table of the present term.
+    fn with_readers<R>(&self, work: impl FnOnce(&mut Readers) -> R) -> Result<R, Refusal> {
+        let mut table = self.readers.lock();
+        let term = self.groups.directory.leads()?;
+        table.take_if(|(known, _)| *known != term);
+        let begin = || (term, Readers::new(Instant::now(), self.groups.directory.read(Directory::last_head_revision)));
+        Ok(work(&mut table.get_or_insert_with(begin).1))
+    }
+}
+
+fn head(directory: &Directory, namespace: NamespaceId, name: String) -> Result<v1::Head, Refusal> {
+    check_namespace(directory, namespace)?;
+    let (revision, content) =
+        directory.head(namespace, &name).map(|it| (it.revision, it.content.clone())).unwrap_or_default();
+    Ok(v1::Head { name, revision, content: content.into() })
+}
+
+fn check_length(field: &str, value: impl AsRef<[u8]>, limit: usize) -> Result<(), Refusal> {
+    let length = value.as_ref().len();
+    if length > limit { Err(refusals::too_large(field, limit, length)) } else { Ok(()) }
+}
+
+impl Heads for HeadsService {
+    async fn swap_head(&self, request: Request<v1::SwapHeadRequest>) -> Result<Response<v1::Head>, Status> {
+        let deadline = self.gate.deadline(&request);
+        self.gate.call(self.swap(request.into_inner(), deadline)).await
+    }
+
+    async fn watch_head(&self, request: Request<v1::WatchHeadRequest>) -> Result<Response<v1::Head>, Status> {
+        let deadline = self.gate.deadline(&request);
+        let caller = Caller::of(request.extensions());
+        self.gate.call(self.watch(request.into_inner(), caller, deadline)).await
+    }
+
+    async fn list_heads(&self, request: Request<v1::ListHeadsRequest>) -> Result<Response<v1::ListHeadsReply>, Status> {
+        let deadline = self.gate.deadline(&request);
+        self.gate.call(self.heads(NamespaceId(request.get_ref().namespace), deadline)).await
+    }
+
+    async fn list_readers(
+        &self,
+        request: Request<v1::ListReadersRequest>,
+    ) -> Result<Response<v1::ListReadersReply>, Status> {
+        let deadline = self.gate.deadline(&request);
+        self.gate.call(self.readers(request.into_inner(), deadline)).await
+    }
+}

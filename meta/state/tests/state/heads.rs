@@ -1,0 +1,69 @@
+//! The heads in the directory.
+
+use crate::directory::Bench;
+use quarry_meta_state::{
+    Directory, RequestId,
+    directory::{DirectoryCommand, DirectoryOutcome, HeadRefusal, HeadSwap, NamespaceCommand},
+};
+use quarry_wire::{
+    ids::{Generation, NamespaceId},
+    limits::HEADS_PER_NAMESPACE_MAX,
+    units::LogTime,
+};
+
+/// Returns the head's revision afterwards.
+fn swap(
+    bench: &mut Bench,
+    namespace: NamespaceId,
+    name: &str,
+    expected: u64,
+    content: &str,
+) -> Result<u64, HeadRefusal> {
+    let swap = HeadSwap { namespace, name: name.to_owned(), expected, content: content.into() };
+    let DirectoryOutcome::Head(outcome) = bench.apply(DirectoryCommand::SwapHead(swap)) else { panic!("not a swap") };
+    outcome.map(|()| bench.directory.head(namespace, name).map_or(0, |head| head.revision))
+}
+
+#[test]
+fn a_head_changes_only_from_its_present_revision_and_no_revision_returns() {
+    let mut bench = Bench::new(1);
+    let models = bench.create(1, "models").unwrap();
+    let first = swap(&mut bench, models, "m", 0, "a").unwrap();
+    assert_eq!(swap(&mut bench, models, "m", 0, "b"), Err(HeadRefusal::Changed));
+    assert_eq!(swap(&mut bench, models, "m", first, ""), Ok(0));
+    let second = swap(&mut bench, models, "m", 0, "c").unwrap();
+    assert_eq!(swap(&mut bench, models, "m", first, "d"), Err(HeadRefusal::Changed));
+
+    let backup = Directory::decode(&bench.directory.encode()).unwrap();
+    let lost = swap(&mut bench, models, "m", second, "e").unwrap();
+    bench.directory = backup;
+    bench.apply(DirectoryCommand::RaiseGeneration { generation: Generation(2) });
+    assert_eq!(bench.directory.head(models, "m").unwrap().content, b"c");
+    assert!(swap(&mut bench, models, "m", second, "f").unwrap() > lost);
+}
+
+#[test]
+fn the_heads_of_a_namespace_are_limited_and_end_with_it() {
+    let mut bench = Bench::new(1);
+    let models = bench.create(1, "models").unwrap();
+    let revisions =
+        Vec::from_iter((0..HEADS_PER_NAMESPACE_MAX).map(|it| swap(&mut bench, models, &it.to_string(), 0, "a")));
+    assert_eq!(swap(&mut bench, models, "more", 0, "a"), Err(HeadRefusal::TooMany));
+    assert!(swap(&mut bench, models, "0", revisions[0].unwrap(), "b").is_ok());
+
+    let request = RequestId { at: LogTime(bench.at), random: 2 };
+    let delete =
+        NamespaceCommand::Delete { request, name: "models".into(), drop_unuploaded: false, abandon_origin: false };
+    bench.apply(DirectoryCommand::Namespace(delete));
+    assert_eq!(bench.directory.heads(models).count(), 0);
+    assert_eq!(swap(&mut bench, models, "m", 0, "a"), Err(HeadRefusal::UnknownNamespace));
+}
+
+#[test]
+fn a_directory_of_version_12_takes_no_head() {
+    let mut directory = Directory::new();
+    directory.apply(LogTime(0), DirectoryCommand::EnableVersion12);
+    let mut bench = Bench::on(directory, 1);
+    let models = bench.create(1, "models").unwrap();
+    assert_eq!(swap(&mut bench, models, "m", 0, "a"), Err(HeadRefusal::OldVersion));
+}
