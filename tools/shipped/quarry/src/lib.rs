@@ -132,6 +132,7 @@ async fn run(command: Command, log_format: Option<LogFormat>, format: Format) ->
         Command::Persist(args) => commands::objects::persist(args, format).await,
         Command::Multipart(command) => commands::objects::multipart(command, format).await,
         Command::Checkpoint(command) => commands::objects::checkpoint(command, format).await,
+        Command::Weights(command) => commands::weights::run(command, format).await,
         Command::Origin(command) => commands::objects::origin(command, format).await,
         Command::Doctor(args) => commands::doctor::run(&args, format).await,
         Command::Qualify(args) => commands::doctor::qualify::run(&args, format).await,

@@ -4,7 +4,7 @@
 use super::{
     AccessKeyCommand, CatArgs, CheckpointCommand, ClusterCommand, CopyArgs, ExistsArgs, GatewayArgs, GetArgs,
     KeysCommand, ListArgs, MoveArgs, MultipartCommand, NamespaceCommand, OriginCommand, PersistArgs, PutArgs, RmArgs,
-    StatArgs, SyncArgs, common::InNamespace, up::UpArgs,
+    StatArgs, SyncArgs, WeightsCommand, common::InNamespace, up::UpArgs,
 };
 use crate::commands::{
     doctor::{DoctorArgs, qualify::QualifyArgs},
@@ -111,6 +111,9 @@ pub(crate) enum Command {
     /// List, prune, rewind and persist the checkpoints of a training run.
     #[command(subcommand)]
     Checkpoint(CheckpointCommand),
+    /// Import, list, activate and delete the versions of a model that servers follow.
+    #[command(subcommand)]
+    Weights(WeightsCommand),
     /// Check the object store behind a namespace.
     #[command(subcommand)]
     Origin(OriginCommand),

@@ -15,6 +15,7 @@ mod objects;
 mod up;
 mod urls;
 mod values;
+mod weights;
 
 pub(crate) use checkpoints::{CheckpointCommand, CheckpointLsArgs, PruneArgs};
 pub(crate) use cluster::{ClusterCommand, ClusterKeysArgs, FilesArgs, InstallArgs, PodArgs};
@@ -31,3 +32,4 @@ pub(crate) use objects::{
 pub(crate) use quarry_tools_common::key_form::KeyForm;
 pub(crate) use up::UpArgs;
 pub(crate) use values::{CatArgs, ExistsArgs, GetArgs, ListArgs, ProgressArgs, PutArgs, RmArgs, StatArgs};
+pub(crate) use weights::WeightsCommand;

@@ -13,6 +13,8 @@ use std::time::Duration;
 pub(crate) enum ClassArg {
     /// May be evicted; lost if all holders lose their memory.
     Cache,
+    /// Like cache, but never evicted; needs --quota. For live weights.
+    Memory,
     /// Acknowledged once fsynced in the holders' journals; survives restarts and power loss.
     Durable,
     /// Create-once objects of up to 1 TiB, journaled like durable values and uploaded to an origin.

@@ -12,3 +12,4 @@ pub(crate) mod objects;
 pub(crate) mod top;
 pub(crate) mod up;
 pub(crate) mod values;
+pub(crate) mod weights;

@@ -12,7 +12,7 @@ const SCHEME: &str = "quarry://";
 
 /// A source or the destination.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Location {
+pub(crate) enum Location {
     /// Standard input or output.
     Standard,
     Local(PathBuf),
@@ -25,7 +25,7 @@ pub(super) enum Location {
 }
 
 impl Location {
-    pub(super) fn parse(argument: &OsStr) -> Result<Self, Failure> {
+    pub(crate) fn parse(argument: &OsStr) -> Result<Self, Failure> {
         let text = argument.to_string_lossy();
         let is_scheme = |scheme: &str| !scheme.is_empty() && scheme.bytes().all(|byte| byte.is_ascii_alphanumeric());
         match text.split_once(":/").filter(|(scheme, _)| is_scheme(scheme)) {

@@ -5,7 +5,7 @@ mod copy;
 mod delete;
 mod input;
 mod listing;
-mod location;
+pub(super) mod location;
 mod markers;
 mod metadata;
 mod moves;
@@ -105,7 +105,7 @@ pub(super) fn warn(text: &str, format: Format) {
 }
 
 /// Escapes the control characters in a file name or in text from an origin, so that it stays on its line.
-fn printable(text: &str) -> String {
+pub(super) fn printable(text: &str) -> String {
     let escape = |it: char| if it.is_control() { it.escape_default().to_string() } else { it.to_string() };
     text.chars().map(escape).collect()
 }

@@ -32,6 +32,7 @@ struct Described {
     policy: Option<ObjectPolicy>,
     /// Whether a put replaces an existing object.
     overwrites: bool,
+    is_memory: bool,
 }
 
 pub(crate) async fn namespace(command: NamespaceCommand, format: Format) -> Result<(), Failure> {
@@ -40,7 +41,8 @@ pub(crate) async fn namespace(command: NamespaceCommand, format: Format) -> Resu
             let implied = if policy.origin.is_some() { ClassArg::Objects } else { ClassArg::Cache };
             let class = class.unwrap_or(implied);
             let to_u8 = |number: u32| u8::try_from(number).expect("the parser allows 1 to 3");
-            let stored = if class == ClassArg::Cache { Class::Cache } else { Class::Durable };
+            let stored =
+                if matches!(class, ClassArg::Cache | ClassArg::Memory) { Class::Cache } else { Class::Durable };
             let copies = to_u8(copies);
             let least = least.map(to_u8);
             let spec = NamespaceSpec { name, class: stored, copies, least, quota_bytes: quota };
@@ -57,13 +59,18 @@ pub(crate) async fn namespace(command: NamespaceCommand, format: Format) -> Resu
                         info: objects.info().clone(),
                         policy: Some(objects.policy().clone()),
                         overwrites: objects.overwrites(),
+                        is_memory: false,
                     }
                 }
-                None => Described {
-                    info: client.create_namespace(spec).await?.info().clone(),
-                    policy: None,
-                    overwrites: false,
-                },
+                None => {
+                    let is_memory = class == ClassArg::Memory;
+                    let created = if is_memory {
+                        client.create_memory_namespace(spec).await
+                    } else {
+                        client.create_namespace(spec).await
+                    };
+                    Described { info: created?.info().clone(), policy: None, overwrites: false, is_memory }
+                }
             };
             let Described { info: NamespaceInfo { id, name, .. }, policy, .. } = &created;
             match format {
@@ -186,7 +193,8 @@ async fn describe(client: &Client, info: NamespaceInfo) -> Result<Described, Obj
     let client = client.trusting_view();
     let policy = client.object_policy(&info.name).await?;
     let overwrites = policy.is_some() && client.objects(&info.name).await?.overwrites();
-    Ok(Described { info, policy, overwrites })
+    let is_memory = client.namespace(&info.name).await?.is_memory();
+    Ok(Described { info, policy, overwrites, is_memory })
 }
 
 async fn list(client: &Client) -> Result<Vec<Described>, Failure> {
@@ -238,7 +246,7 @@ fn text(all: &[Described]) -> String {
         columns -= 1;
     }
     let mut shown = table(&header[..columns]);
-    for described @ Described { info: it, policy, overwrites } in all {
+    for described @ Described { info: it, policy, overwrites, .. } in all {
         let row = [
             it.id.to_string(),
             it.name.clone(),
@@ -256,7 +264,11 @@ fn text(all: &[Described]) -> String {
 
 impl Described {
     fn class(&self) -> String {
-        if self.policy.is_some() { "objects".to_owned() } else { format!("{:?}", self.info.class).to_lowercase() }
+        match self.policy {
+            Some(_) => "objects".to_owned(),
+            None if self.is_memory => "memory".to_owned(),
+            None => format!("{:?}", self.info.class).to_lowercase(),
+        }
     }
 
     fn origin(&self) -> String {
@@ -273,7 +285,7 @@ impl Described {
     }
 
     fn json(&self) -> Value {
-        let Self { info: it, policy, overwrites } = self;
+        let Self { info: it, policy, overwrites, .. } = self;
         let mut row = json!({ "id": it.id.0, "name": it.name, "class": self.class(), "copies": it.copies,
             "least": it.least, "quota_bytes": it.quota_bytes });
         if let Some(policy) = policy {
