@@ -2,7 +2,7 @@
 
 use crate::support::{Setup, assert_values, crash, durable, put_all};
 use quarry_client::{Key, Namespace, PutError, PutItem};
-use quarry_tests::{seed::pattern, soon};
+use quarry_tests::{Member, seed::pattern, soon};
 
 const BYTES: usize = 8;
 const BATCH: u64 = 100;
@@ -33,6 +33,8 @@ async fn a_full_namespace_is_refused_but_keeps_its_reads_its_deletes_and_its_nei
     }
     .start()
     .await;
+    let log = std::fs::read_to_string(cluster.log_file(Member::Meta(1))).unwrap();
+    assert!(log.contains("the metadata has a budget"), "{log}");
     let (_client, greedy) = durable(&cluster, 2).await;
     let (_client, modest) = durable(&cluster, 2).await;
     let (stored, cause) = fill(&greedy).await;

@@ -78,10 +78,10 @@ impl Memory {
             let top = root.join(version.mount());
             path.ancestors().map(|path| (top.join(path), version)).collect::<Vec<_>>()
         }) {
-            let [limit, used, reclaimable] = version.names();
+            let (limits, used, reclaimable) = version.names();
             let number = |file: &str| read(&folder.join(file))?.trim().parse::<u64>().ok();
             // An unlimited cgroup reports "max" or a huge number.
-            let Some(limit) = number(limit) else { continue };
+            let Some(limit) = limits.iter().copied().filter_map(number).min() else { continue };
             let cached = read(&folder.join("memory.stat")).and_then(|text| field(&text, reclaimable));
             let used = number(used).unwrap_or(0).saturating_sub(cached.unwrap_or(0));
             memory.total_bytes = memory.total_bytes.min(limit);
@@ -137,11 +137,12 @@ impl CgroupVersion {
         }
     }
 
-    /// The limit file, the usage file, and the `memory.stat` field for reclaimable memory.
-    const fn names(self) -> [&'static str; 3] {
+    /// The limit files, the usage file, and the `memory.stat` field for reclaimable memory.
+    const fn names(self) -> (&'static [&'static str], &'static str, &'static str) {
         match self {
-            Self::One => ["memory.limit_in_bytes", "memory.usage_in_bytes", "total_inactive_file"],
-            Self::Two => ["memory.max", "memory.current", "inactive_file"],
+            Self::One => (&["memory.limit_in_bytes"], "memory.usage_in_bytes", "total_inactive_file"),
+            // Above `memory.high`, the kernel throttles a process until it all but stands still.
+            Self::Two => (&["memory.max", "memory.high"], "memory.current", "inactive_file"),
         }
     }
 }
@@ -202,6 +203,11 @@ mod tests {
             ("sys/fs/cgroup/pods/memory.stat", &stat),
         ];
         assert_eq!(found(&two), of(8, 4));
+        // The lower of its two limits counts.
+        for (max, high, expected) in [("max", &*gib5, of(5, 5)), (&gib8, &gib5, of(5, 5)), (&gib8, "max", of(8, 8))] {
+            let limits = [("sys/fs/cgroup/unit/memory.max", max), ("sys/fs/cgroup/unit/memory.high", high)];
+            assert_eq!(found(&[("proc/self/cgroup", "0::/unit\n"), limits[0], limits[1]]), expected);
+        }
         // cgroup v1, in a container that mounts only its own cgroup but reports the host's path.
         let one = [
             ("proc/self/cgroup", "5:cpu,cpuacct:/\n4:memory:/docker/0a1b\n0::/\n"),

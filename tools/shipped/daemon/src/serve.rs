@@ -70,7 +70,6 @@ pub async fn meta(args: &DaemonArgs, log_format: Option<LogFormat>) -> Result<()
     config.advertise = file.node.advertise;
     config.limits = file.limits;
     config.master_keys = encryption.source();
-    config.metadata_budget = file.metadata.budget_here();
     config.shards = file.raft.shards;
     config.timing = Timing {
         heartbeat: ms(file.raft.heartbeat_ms),
@@ -90,6 +89,7 @@ pub async fn meta(args: &DaemonArgs, log_format: Option<LogFormat>) -> Result<()
     }
     logs::start(Some(node), logs::DAEMON, log_format)?;
     log_tls_mode(&trust);
+    config.metadata_budget = file.metadata.budget_here();
     descriptors::fit(&mut config.limits);
     let mut service_manager = ServiceManager::starting();
     let admin = AdminPort::open(META, node, file.admin.listen, &config.data_dir).await?;
