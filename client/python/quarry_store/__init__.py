@@ -17,6 +17,8 @@ from ._objects.reader import AsyncObjectReader, ObjectReader
 from ._objects.run import AsyncRun, Checkpoint, Run
 from ._objects.writer import AsyncObjectWriter, ObjectWriter
 from ._pin import AsyncPin, Pin
+from ._weights.handle import HeldVersion, Reporter, Server, Version, Weights
+from ._weights.slices import Slice, TensorInfo
 from .errors import (
     AlreadyExistsError,
     BatchError,
@@ -41,6 +43,7 @@ from .errors import (
     UntrustedError,
     UploadError,
     UploadTimeoutError,
+    VersionNotFoundError,
 )
 
 __version__ = _native.VERSION
@@ -63,6 +66,7 @@ __all__ = [
     "ConfigurationError",
     "ConflictError",
     "DeadlineError",
+    "HeldVersion",
     "IndeterminateError",
     "IntegrityError",
     "InvalidArgumentError",
@@ -86,14 +90,21 @@ __all__ = [
     "PinExpiredError",
     "QuarryError",
     "RefusedError",
+    "Reporter",
     "Run",
+    "Server",
+    "Slice",
     "Stat",
     "Stats",
+    "TensorInfo",
     "UnavailableError",
     "UntrustedError",
     "UploadError",
     "UploadTimeoutError",
     "Value",
+    "Version",
+    "VersionNotFoundError",
+    "Weights",
     "connect",
     "connect_async",
     "up",

@@ -31,8 +31,12 @@ class ObjectNotFoundError(QuarryError, LookupError):
     """The object to open, stream or persist does not exist."""
 
 
+class VersionNotFoundError(QuarryError, LookupError):
+    """The model does not keep this version of its weights, or has none."""
+
+
 class ConflictError(QuarryError):
-    """The key is not at the expected version, its delete is pending, or concurrent writers keep winning."""
+    """The key is not at the expected version, its delete is pending, or another writer or trainer has won."""
 
 
 class AlreadyExistsError(ConflictError):
@@ -76,7 +80,7 @@ class UntrustedError(IntegrityError, ConfigurationError):
 
 
 class LostError(QuarryError):
-    """A durable value or an object exists, but no node has a copy."""
+    """A durable value, an object or a version of weights exists, but no node has a copy of all of it."""
 
 
 class PinExpiredError(QuarryError):

@@ -11,6 +11,7 @@ use crate::{
     objects::{self, Objects},
     process::ProcessLocal,
     stats,
+    weights::Weights,
 };
 use futures::FutureExt as _;
 use pyo3::{prelude::*, types::PyDict};
@@ -46,9 +47,15 @@ impl Client {
 
     fn create_namespace(&self, spec: Spec, exist_ok: bool, timeout: Option<f64>) -> PyResult<Call> {
         let connection = self.0.get()?.clone();
+        let is_memory = spec.memory;
         let spec = NamespaceSpec::try_from(spec)?;
         Call::new(timeout, async move {
-            let namespace = match connection.client.create_namespace(spec.clone()).await {
+            let created = if is_memory {
+                connection.client.create_memory_namespace(spec.clone()).await
+            } else {
+                connection.client.create_namespace(spec.clone()).await
+            };
+            let namespace = match created {
                 Err(NamespaceError::Exists { .. }) if exist_ok => {
                     if connection.client.object_policy(&spec.name).await?.is_some() {
                         let message = format!("the namespace {:?} exists and holds objects", spec.name);
@@ -59,8 +66,8 @@ impl Client {
                 created => created?,
             };
             // A caller that asks for durable values must not get a cache.
-            if namespace.info().class != spec.class {
-                let message = format!("the namespace {:?} exists with the other class", spec.name);
+            if (namespace.info().class, namespace.is_memory()) != (spec.class, is_memory) {
+                let message = format!("the namespace {:?} exists with another class", spec.name);
                 return Err(Exception::new(Kind::AlreadyExists, message));
             }
             Ok(Namespace::new(namespace, connection))
@@ -79,6 +86,11 @@ impl Client {
             timeout,
             async move { Ok(Objects::new(connection.client.create_objects(spec).await?, connection)) }.boxed(),
         )
+    }
+
+    fn weights(&self, namespace: String, model: String, timeout: Option<f64>) -> PyResult<Call> {
+        let client = self.0.get()?.client.clone();
+        Call::new(timeout, async move { Ok(Weights::new(client.weights(&namespace, &model).await?)) }.boxed())
     }
 
     fn namespaces(&self, timeout: Option<f64>) -> PyResult<Call> {
@@ -154,6 +166,7 @@ const fn unuploaded(drop_unuploaded: bool) -> Unuploaded {
 struct Spec {
     name: String,
     durable: bool,
+    memory: bool,
     copies: i128,
     min_copies: Option<i128>,
     quota_bytes: Option<i128>,

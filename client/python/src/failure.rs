@@ -3,7 +3,7 @@
 use pyo3::{IntoPyObjectExt as _, prelude::*};
 use quarry_client::{
     CallError, ConnectError, DeleteError, GetError, NamespaceError, ObjectError, PinError, PutError, Refusal,
-    blocks::BlockError,
+    blocks::BlockError, weights::WeightsError,
 };
 
 /// An exception class. Its Python name is the variant's name followed by `Error`.
@@ -29,6 +29,7 @@ pub(crate) enum Kind {
     Untrusted,
     Upload,
     UploadTimeout,
+    VersionNotFound,
 }
 
 /// An exception that can be created without the GIL.
@@ -232,6 +233,27 @@ impl From<BlockError> for Exception {
             }
             _ => Self::invalid(error),
         }
+    }
+}
+
+impl From<WeightsError> for Exception {
+    fn from(error: WeightsError) -> Self {
+        let kind = match error {
+            WeightsError::Namespace(namespace) => return namespace.into(),
+            WeightsError::Call(call) => return call.into(),
+            WeightsError::Put(put) => return put.into(),
+            WeightsError::Get(get) => return get.into(),
+            WeightsError::Delete(delete) => return delete.into(),
+            WeightsError::Invalid { .. } => Kind::InvalidArgument,
+            WeightsError::Fenced { .. } | WeightsError::Superseded { .. } | WeightsError::StepBehind { .. } => {
+                Kind::Conflict
+            }
+            WeightsError::NotFound { .. } => Kind::VersionNotFound,
+            WeightsError::Lost { .. } => Kind::Lost,
+            WeightsError::Timeout { .. } => Kind::Deadline,
+            _ => Kind::Refused,
+        };
+        Self::new(kind, error)
     }
 }
 

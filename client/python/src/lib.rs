@@ -5,7 +5,7 @@
 //!
 //! | layer | modules |
 //! | --- | --- |
-//! | operations | `client`, `namespace`, `pin`, `objects`, and `blocks` for inference engines |
+//! | operations | `client`, `namespace`, `pin`, `objects`, `weights`, and `blocks` for inference engines |
 //! | execution | `connection`, `call`, `queue`, `process` |
 //! | data | `memory`, `loans`, `value`, `arguments`, `block_keys`, `failure` |
 //! | observation | `logs`, `stats` |
@@ -29,6 +29,7 @@ mod process;
 mod queue;
 mod stats;
 mod value;
+mod weights;
 
 #[pyo3::pymodule]
 mod _native {
@@ -45,6 +46,7 @@ mod _native {
         pin::Pin,
         queue::Queue,
         value::Value,
+        weights::{Hold, Plan, Reporter, Weights},
     };
 
     #[pymodule_export]

@@ -109,6 +109,12 @@ impl Exported {
     }
 }
 
+impl AsMut<[u8]> for Exported {
+    fn as_mut(&mut self) -> &mut [u8] {
+        self.as_mut_slice()
+    }
+}
+
 impl AsRef<[u8]> for Exported {
     fn as_ref(&self) -> &[u8] {
         // SAFETY: `self` keeps the export alive, and the Python caller does not change lent bytes.

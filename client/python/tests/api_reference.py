@@ -32,6 +32,7 @@ TOPICS = {
     "Namespaces of objects": ["_objects.handles", "_object_stat", "_objects.reader", "_objects.writer"],
     "Multipart uploads": ["_objects.multipart"],
     "Training runs": ["_objects.run"],
+    "Live weights": ["_weights.handle", "_weights.slices"],
 }
 """The sections for the package's own names, each with the private modules that define them."""
 

@@ -15,6 +15,7 @@ from .._core.stats import Stats
 from .._namespace import AsyncNamespace, Namespace
 from .._objects.handles import AsyncObjects, Objects, create_objects
 from .._objects.options import NamespaceChange, ObjectsOptions, check_min_copies, in_seconds
+from .._weights.handle import Weights
 
 
 class _Base:
@@ -54,6 +55,7 @@ class Client(_Base):
         name: str,
         *,
         durable: bool = False,
+        memory: bool = False,
         copies: int = 2,
         min_copies: int | None = None,
         quota_bytes: int | None = None,
@@ -64,12 +66,13 @@ class Client(_Base):
 
         Options:
             durable: keeps the values on disk. Otherwise they live only in memory, and may be evicted.
+            memory: keeps the values only in memory, but never evicts them. It needs `quota_bytes`.
             copies: the number of data nodes that hold each value, 1 to 3.
             min_copies: the copies that a put needs; by default two, or one if `copies` is 1.
             quota_bytes: the limit of the namespace's bytes, all copies counted; by default none.
             exist_ok: opens an existing namespace of the same class, with its own settings.
         """
-        spec = _spec(name, durable, copies, min_copies, quota_bytes)
+        spec = _spec(name, durable, memory, copies, min_copies, quota_bytes)
         return Namespace(self._native.create_namespace(spec, exist_ok, timeout).wait(), self._link)
 
     def objects(self, name: str, *, timeout: float | None = None) -> Objects:
@@ -93,6 +96,10 @@ class Client(_Base):
             overwrite: lets a put replace an existing object; by default an object is created once.
         """
         return Objects(complete(create_objects(self._native, name, settings, exist_ok, timeout)), self._link)
+
+    def weights(self, namespace: str, model: str, *, timeout: float | None = None) -> Weights:
+        """Opens a model in a namespace of the class `memory` or `durable`. It need not have a version yet."""
+        return Weights(self._native.weights(namespace, model, timeout).wait(), self._link, namespace, model)
 
     def namespaces(self, *, timeout: float | None = None) -> list[str]:
         """Returns the names of all namespaces, sorted."""
@@ -145,6 +152,7 @@ class AsyncClient(_Base):
         name: str,
         *,
         durable: bool = False,
+        memory: bool = False,
         copies: int = 2,
         min_copies: int | None = None,
         quota_bytes: int | None = None,
@@ -152,7 +160,7 @@ class AsyncClient(_Base):
         timeout: float | None = None,
     ) -> AsyncNamespace:
         """See `Client.create_namespace`."""
-        spec = _spec(name, durable, copies, min_copies, quota_bytes)
+        spec = _spec(name, durable, memory, copies, min_copies, quota_bytes)
         return AsyncNamespace(await run(self._native.create_namespace(spec, exist_ok, timeout)), self._link)
 
     async def objects(self, name: str, *, timeout: float | None = None) -> AsyncObjects:
@@ -222,7 +230,10 @@ async def connect_async(cluster: Location | None = None, **options: Unpack[Optio
     return AsyncClient(await run(open_connection(settings)), settings)
 
 
-def _spec(name: str, durable: bool, copies: int, min_copies: int | None, quota_bytes: int | None) -> dict[str, object]:
+def _spec(
+    name: str, durable: bool, memory: bool, copies: int, min_copies: int | None, quota_bytes: int | None
+) -> dict[str, object]:
     """The settings of a namespace of values, in the form that the native client reads."""
     check_min_copies(min_copies)
-    return {"name": name, "durable": durable, "copies": copies, "min_copies": min_copies, "quota_bytes": quota_bytes}
+    classes = {"durable": durable, "memory": memory}
+    return {"name": name, **classes, "copies": copies, "min_copies": min_copies, "quota_bytes": quota_bytes}

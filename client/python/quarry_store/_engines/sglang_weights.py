@@ -20,6 +20,7 @@ from sglang.srt.runtime_context import get_context, get_lora, get_serving
 
 from .background import in_background
 from .hooks import Call, Hooks
+from .live.sglang_rank import Rank
 from .sglang_compat import CONTROLLER, UPDATER, UPDATES
 from .sglang_config import describe
 from .sglang_files import examine_additions, examine_models, known, locations
@@ -74,14 +75,22 @@ class Server:
         self._has_waited = False
 
         is_starting = scheduler.is_initializing
-        if is_starting:
+        if is_starting and Rank.current:
+            files = known(Evidence(gap="Its weights come from Quarry."))
+        elif is_starting:
             files = examine_models(arguments, scheduler.tp_worker.model_runner.model, self._ranks)
         else:
             files = known(Evidence(gap="The backend was first attached after the start."))
         self._weights = Weights(files, _ADVICE, is_named=self._version != UNVERSIONED, has_run=False)
         self._additions = examine_additions(arguments, self._ranks)
-        if not is_starting:
+        # The version from Quarry that the keys name, in place of a sum and of SGLang's weight version.
+        self._published: str | None = None
+        if is_starting:
+            self._load_published(holds_kv=False)
+        else:
             # An earlier update from tensors leaves no trace.
+            if Rank.current:
+                Rank.current.version = None
             self.end_update("after the first attach")
 
     @classmethod
@@ -96,7 +105,7 @@ class Server:
     def state(self) -> tuple[Sharing, str, str]:
         """The weights that compute the pages now, the content of the added files, and the version."""
         with self._lock:
-            sharing, version = self._weights.sharing(self._version), self._version
+            sharing, version = self._weights.sharing(self._version), self._published or self._version
         additions = self._additions.result() if self._additions.done() else None
         if additions and not additions.gap:
             return sharing, additions.content, version
@@ -111,6 +120,8 @@ class Server:
 
     def advance(self, *, is_lookup: bool) -> None:
         """Notices a new version, sums the tensors if that is due, and takes the sums that have arrived."""
+        if self._due and Rank.current:
+            self._load_published(holds_kv=self._holds_kv())
         if self.serving.weight_version != self._version:
             self._change_version()
 
@@ -136,7 +147,10 @@ class Server:
             self._updates, self._draft_updates = self._updates + 1, 1 - len(self._runners())
         self._is_updating = True
         self._sums = None
+        if Rank.current:
+            Rank.current.version = None
         with self._lock:
+            self._published = None
             self._weights.begin_update(self.serving.weight_version, holds_kv=False)
 
     def end_update(self, occasion: str) -> None:
@@ -144,6 +158,7 @@ class Server:
         self._is_updating = False
         self._due, self._sums = occasion, None
         with self._lock:
+            self._published = None
             self._weights.doubt(holds_kv=False)
             if self._holds_kv():
                 # Requests can run in the middle of an update, so not even an equal sum would vouch for their KV.
@@ -162,11 +177,20 @@ class Server:
                 self._weights.doubt(holds_kv=False)
             self._weights.flush()
 
+    def _load_published(self, *, holds_kv: bool) -> None:
+        """Takes the version as the evidence, if the last update came from Quarry and there is no draft model."""
+        if Rank.current and (version := Rank.current.version) and len(self._runners()) == 1:
+            self._due = self._sums = None
+            with self._lock:
+                self._published, self._version = version, self.serving.weight_version
+                self._weights.load_published(version, holds_kv=holds_kv)
+
     def _change_version(self) -> None:
         """Without an update, a new version suggests that a trainer has written to the model by itself."""
         with self._lock:
             self._version = self.serving.weight_version
-            if not self._due:
+            if not self._due and self._version != self._published:
+                self._published = None
                 self._due, self._sums = "after a new version", None
                 self._weights.doubt(holds_kv=self._holds_kv())
 

@@ -9,6 +9,7 @@ from huggingface_hub import constants
 from vllm.v1.engine.core import EngineCore
 
 from .fingerprint import cached_repository
+from .live.vllm_settings import LOAD_FORMAT
 from .model_files import examine_in_background
 from .tensor_sums import of_all_ranks, sum_tensors
 from .vllm_identity import draft_of
@@ -55,6 +56,14 @@ def examine_files(config: Any) -> Future[Evidence]:
     if configured_at is None:
         return _known(Evidence(gap="This release of vLLM does not say when the engine started."))
     return examine_in_background(sources, int(configured_at[0]) / 1e9)
+
+
+def published_version(core: Any) -> str | None:
+    """The version that all workers have loaded from Quarry, if the engine has no other weights."""
+    if core is None or core.vllm_config.load_config.load_format != LOAD_FORMAT or draft_of(core.vllm_config):
+        return None
+    versions = set(core.model_executor.collective_rpc("quarry_version", _SUM_SECONDS_MAX))
+    return versions.pop() if len(versions) == 1 else None
 
 
 def sum_workers(core: Any) -> Evidence:

@@ -65,7 +65,7 @@ _RELEVANT_VARIABLES = (
     *("VLLM_ROCM_SHUFFLE_KV_CACHE_LAYOUT", "VLLM_SSM_CONV_STATE_LAYOUT"),
 )
 # These loaders choose the same files of a checkpoint, and read them as they are.
-_PLAIN_LOADERS = {"auto", "fastsafetensors", "hf", "instanttensor", "runai_streamer", "safetensors"}
+_PLAIN_LOADERS = {"auto", "fastsafetensors", "hf", "instanttensor", "quarry", "runai_streamer", "safetensors"}
 _UNQUANTIZED = ("auto", "bfloat16", "float16")
 # These kinds of rotary position embedding (RoPE) give the same KV whatever `max_model_len` is. An unlisted kind, such
 # as LongRoPE, may choose its frequencies by that setting, which then counts.

@@ -20,7 +20,8 @@ from vllm.v1.engine.core import EngineCoreProc
 from ..errors import ConfigurationError
 from .hooks import Call, Hooks
 from .identity import Identity
-from .vllm_evidence import examine_files, locations, starting_core, sum_workers
+from .live.vllm_settings import APPLY, QUERIES
+from .vllm_evidence import examine_files, locations, published_version, starting_core, sum_workers
 from .vllm_hosts import Hosts
 from .vllm_loras import Loras
 from .weights import UNVERSIONED, Advice, Weights, name_setting
@@ -42,6 +43,7 @@ _HARMLESS_RPCS = {
     *("release_late_interaction_query_cache", "reset_encoder_cache", "reset_mm_cache"),
     # Saving the weights, and connecting to a trainer.
     *("init_weight_transfer_engine", "save_sharded_state", "save_tensorized_model", "shutdown_weight_transfer_engine"),
+    *QUERIES,
 }
 _UPDATE_RPCS = {"finish_weight_update", "reload_weights", "update_weights"}
 _SLEEP_LEVELS_THAT_KEEP_WEIGHTS = (0, 1)
@@ -96,6 +98,7 @@ class Keys:
         # A `MultiConnector` gives each of its connectors a copy of the configuration.
         self.config = core.vllm_config if core else config
         self._cause = "at the start"
+        self.load_published(core)
         if hosts:
             hosts.poll(core)
         if self.weights.needs_sum or (core and _is_in_process(core)):
@@ -114,9 +117,15 @@ class Keys:
             digest = hashlib.sha256(digest + lora.encode()).digest()
         return digest
 
+    def load_published(self, core: Any) -> None:
+        """The workers may just have loaded a version from Quarry."""
+        if version := published_version(core):
+            self.version = version
+            self.weights.load_published(version, holds_kv=self.holds_kv)
+
     def begin_update(self, core: Any, method: str) -> None:
         """A call of the workers is about to run, and may change the weights."""
-        if self.weights.lacks_baseline and not core.model_executor.is_sleeping:
+        if method != APPLY and self.weights.lacks_baseline and not core.model_executor.is_sleeping:
             self._cause = f"before the call {method!r}"
             self._sum()
         self._cause = f"after the call {method!r}"
@@ -206,6 +215,13 @@ def _call_workers(call: Call) -> None:
         function = method if hasattr(method, "__qualname__") else type(method)
         method = f"{function.__module__}.{function.__qualname__}"
     _report_call(call.target, method)
+
+
+@HOOKS.after(_CORE, "collective_rpc")
+def _end_call(call: Call) -> None:
+    if call.arguments["method"] == APPLY and call.result is not None:
+        for keys in _keys_of(call.target.vllm_config):
+            keys.load_published(call.target)
 
 
 @HOOKS.before(_CORE, "sleep")

@@ -1,9 +1,9 @@
 """Decides whether an engine may share its blocks. The adapters report the events, and gather the evidence.
 
 A name may separate, but only content may join. An engine shares its keys only while there is evidence of the weights
-that computed all KV in its own cache: their files or commit until they change, and otherwise a sum of their tensors.
-Where neither can cover the weights, a name that the user has set stands in. In all other cases, the keys get a private
-tag, which changes whenever that KV may have changed.
+that computed all KV in its own cache: their files, commit or published version until they change, and otherwise a sum
+of their tensors. Where neither can cover the weights, a name that the user has set stands in. In all other
+cases, the keys get a private tag, which changes whenever that KV may have changed.
 """
 
 import uuid
@@ -95,6 +95,15 @@ class Weights:
             # An equal sum could not show that the call has kept the weights.
             self._tensors = self._loaded_tensors = None
 
+    def load_published(self, version: str, *, holds_kv: bool) -> None:
+        """The engine has replaced all its weights by a published version, as if it had started with that."""
+        self._files = Future()
+        self._files.set_result(published(version))
+        self._tensors = self._loaded_tensors = None
+        self._holds_old_kv |= holds_kv or self._holds_earlier_kv
+        self.may_have_changed = self._is_in_doubt = self._holds_earlier_kv = False
+        self._tag = uuid.uuid4().hex
+
     def forget_start(self) -> None:
         """The user has declared an update. Its replicas may have started from other files, so only a sum joins them."""
         self._loaded_tensors = None
@@ -168,6 +177,11 @@ class Weights:
 
     def _private(self, *sentences: str) -> Sharing:
         return Sharing(f"private:{self._tag}", is_private=True, why_private=" ".join(filter(None, sentences)))
+
+
+def published(version: str) -> Evidence:
+    """The ID of a version is random, and its tensors never change."""
+    return Evidence(f"published:{version}")
 
 
 def name_setting(name: str, value: object) -> str | None:

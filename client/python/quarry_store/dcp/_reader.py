@@ -16,6 +16,7 @@ from torch.distributed.checkpoint.planner import LoadPlan, LoadPlanner
 from torch.distributed.checkpoint.storage import StorageReader
 
 from .._core.calls import complete, step
+from .._core.ranks import Ranks
 from .._native import Rules
 from .._objects.handles import Objects
 from .._objects.run import Checkpoint, Run
@@ -23,7 +24,6 @@ from ..errors import ConflictError, ObjectNotFoundError
 from ._arena import arena
 from ._folder import METADATA, TIMEOUT, Folder
 from ._load import Load
-from ._ranks import Ranks
 from ._scatter import Scatter
 from ._storage import FolderStorage, finished
 

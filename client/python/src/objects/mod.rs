@@ -23,7 +23,7 @@ pub(crate) use handle::Objects;
 pub(crate) use multipart::Multipart;
 pub(crate) use reader::Reader;
 pub(crate) use rules::{Rules, RunWatch};
-pub(crate) use run::Run;
+pub(crate) use run::{Run, span};
 pub(crate) use terms::{Spec, upload_mode};
 pub(crate) use writer::Writer;
 

@@ -93,7 +93,7 @@ fn report(pruned: Vec<Pruned>) -> Report {
 }
 
 /// Like [`seconds`], but allows zero.
-pub(super) fn span(name: &str, value: f64) -> Result<Duration, Exception> {
+pub(crate) fn span(name: &str, value: f64) -> Result<Duration, Exception> {
     if value == 0.0 { Ok(Duration::ZERO) } else { seconds(name, value) }
 }
 

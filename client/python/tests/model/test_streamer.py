@@ -24,7 +24,7 @@ pytestmark = pytest.mark.timeout(3600)
 
 def documented(words: str) -> str:
     """The guide's block of shell commands that has these words."""
-    [block] = [block for block in code_blocks("docs/use/weights.md", "sh") if words in block]
+    [block] = [block for block in code_blocks("docs/use/model-files.md", "sh") if words in block]
     return block.replace("\\\n", "")
 
 

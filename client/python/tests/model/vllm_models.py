@@ -26,6 +26,11 @@ def write_even_heads(original: Path, folder: Path) -> None:
     _write_random(original, folder, "llama")
 
 
+def write_experts(original: Path, folder: Path) -> None:
+    """A random mixture of experts."""
+    _write_random(original, folder, "qwen3_moe", num_experts=4, num_experts_per_tok=2, moe_intermediate_size=_WIDTH)
+
+
 def _write_random(original: Path, folder: Path, model_type: str, **settings: object) -> None:
     import torch
     from transformers import AutoConfig, AutoModelForCausalLM

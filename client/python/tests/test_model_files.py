@@ -15,7 +15,7 @@ from quarry_store._cluster.local import find_command
 from quarry_store.fsspec import QuarryFileSystem
 from support import code_blocks
 
-PAGE = "docs/use/weights.md"
+PAGE = "docs/use/model-files.md"
 PROMPT = "The capital of France is"
 
 

@@ -1,0 +1,179 @@
+"""One worker's side of live weights in vLLM: it plans the rank's slices, stages them, and copies them into the model.
+
+vLLM can plan only within a reload. An unquantized model is therefore built empty and reloaded. A quantized one starts
+from whole tensors, because its post-processing needs real values, and gets its plan with the first update.
+"""
+
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+
+from ..._weights.handle import HeldVersion
+from ..._weights.slices import TensorInfo
+from ...errors import ConfigurationError
+from ..releases import Engine
+from .source import logger
+from .stage import Box, Stage, stream, whole, whole_tensors
+from .vllm_settings import Settings
+
+VLLM = Engine("vLLM", "vllm", (0, 36), (0, 36), why_not_older="cannot plan which slices of the weights a rank needs")
+
+with VLLM.importing():
+    from vllm import envs
+    from vllm.distributed import get_world_group
+    from vllm.distributed.weight_transfer.base import ParamMeta
+    from vllm.model_executor.model_loader.base_loader import get_bound_model_loader
+    from vllm.model_executor.model_loader.reload import check_plannable, finish_reload, plan_loads, start_reload
+    from vllm.model_executor.model_loader.reload.direct import direct_reload_enabled, mark_loaded
+    from vllm.v1.worker.worker_base import WorkerBase
+
+
+class Rank:
+    """The weights of one worker."""
+
+    def __init__(self, config: Any, model_config: Any) -> None:
+        self._settings = Settings.of(config.load_config)
+        _check(config, self._settings)
+        self._config = model_config
+        self._location = model_config.model
+        self._device = torch.device(config.load_config.device or config.device_config.device)
+        self._source = self._settings.source()
+        self._stage = Stage(self._source, self._needs, reuses_memory=True)
+        # vLLM's plan, and the tensors for which it holds.
+        self._plan: Any = None
+        self._planned: dict[str, TensorInfo] = {}
+        self._starts_empty = model_config.quantization is None and direct_reload_enabled()
+        self._applying: str | None = None
+        self.version: str | None = None
+        """The version that the model has, unless a copy has failed."""
+
+    def load_before_processing(self, model: Any) -> None:
+        if not self._starts_empty:
+            with self._hold_current() as held:
+                self._check_loaded(model, model.load_weights(stream(held)))
+                self._record(held.id)
+
+    def load_after_processing(self, model: Any) -> None:
+        if self._starts_empty:
+            with self._hold_current() as held:
+                self._load(model, held.id, held)
+
+    def reload(self, model: Any) -> None:
+        """Copies the staged version. If a user has asked for the reload, it fetches the loaded one again."""
+        if self._config.model != self._location:
+            self._config.model = self._location
+            raise ConfigurationError("this server loads its weights from Quarry, so it takes no weights_path")
+        if self._applying is not None:
+            self._load(model, self._applying, None)
+        else:
+            with self._source.weights.open(self.version or "") as held:
+                self._load(model, held.id, held)
+
+    def stage(self, version: str) -> str:
+        return self._stage.advance(version)
+
+    def apply(self, worker: Any, version: str) -> None:
+        self._stage.take(version)
+        self._applying = version
+        try:
+            worker.reload_weights()
+        finally:
+            self._applying = None
+
+    def _hold_current(self) -> HeldVersion:
+        return self._source.hold_current(get_world_group().cpu_group, self._settings.start_timeout)
+
+    def _needs(self, tensors: dict[str, TensorInfo]) -> dict[str, Sequence[Box]]:
+        if self._plan is None or tensors != self._planned:
+            return whole_tensors(tensors)
+        direct = {name: self._plan.get_dest(name) for name in tensors}
+        return {
+            name: [whole(tensors[name])] if parts is None else list(dict.fromkeys(box for box, _ in parts))
+            for name, parts in direct.items()
+        }
+
+    @torch.no_grad()  # type: ignore[untyped-decorator]
+    def _load(self, model: Any, version: str, unstaged: HeldVersion | None) -> None:
+        self.version = None
+        start_reload(model)
+        tensors = unstaged.tensors if unstaged else self._stage.tensors
+        if tensors != self._planned:
+            self._plan, self._planned = None, {}
+            self._plan, self._planned = _plan(model, tensors), tensors
+        if unstaged:
+            self._stage.fill(unstaged)
+        self._check_loaded(model, self._copy(model))
+        finish_reload(model, self._config, self._device)
+        self._record(version)
+
+    def _copy(self, model: Any) -> set[str] | None:
+        """Returns the names of the parameters that it has written, if the model reports them."""
+        slices = self._stage.slices
+        loaded, unplanned = set(), []
+        for name, info in self._stage.tensors.items():
+            parts = self._plan.get_dest(name) if self._plan else None
+            if parts is None:
+                unplanned.append((name, info))
+                continue
+            for box, target in parts:
+                staged = slices.get((name, box))
+                if staged is None:
+                    # The plan is newer than the fetch.
+                    staged = slices[name, whole(info)][tuple(slice(*ends) for ends in box)]
+                target.copy_(staged.reshape(target.shape))
+            loaded.update(f"{it.module}.{it.tensor}".lstrip(".") for it in self._plan.entries[name].writes)
+        for name in loaded:
+            mark_loaded(model, name)
+        if not unplanned:
+            return loaded
+        # A loader may keep a tensor, and the next fetch would overwrite the stage's.
+        reported = model.load_weights((name, slices[name, whole(info)].clone()) for name, info in unplanned)
+        return None if reported is None else loaded.union(reported)
+
+    def _check_loaded(self, model: Any, loaded: set[str] | None) -> None:
+        """A parameter that the version lacks would keep any content. Quantization adds some that no checkpoint has."""
+        if loaded is None or self._config.quantization is not None:
+            return
+        parameters = dict(model.named_parameters(remove_duplicate=False))
+        written = {id(parameters[name]) for name in loaded if name in parameters}
+        # The scales of the KV cache have defaults.
+        missing = [name for name, it in parameters.items() if id(it) not in written and it.numel() > 1]
+        if missing and not hasattr(model, "lora_manager"):
+            raise ConfigurationError(f"the version lacks {len(missing)} of the model's weights, such as {missing[0]}")
+
+    def _record(self, version: str) -> None:
+        self.version = version
+        logger.info("Quarry loaded version %s of %s.", version, self._source.url)
+
+
+def _plan(model: Any, tensors: dict[str, TensorInfo]) -> Any:
+    try:
+        check_plannable(model)
+        return plan_loads(model, [ParamMeta(name, *info) for name, info in tensors.items()])
+    except RuntimeError as error:
+        logger.info("Quarry: every rank reads whole tensors, because vLLM cannot plan its slices: %s", error)
+        return None
+
+
+def _check(config: Any, settings: Settings) -> None:
+    if settings.follow and "quarry" not in (envs.VLLM_PLUGINS or ()):
+        raise ConfigurationError(
+            "vLLM starts the plug-in that follows new weights only if VLLM_PLUGINS lists quarry: set that variable, "
+            'or add "follow": false to --model-loader-extra-config'
+        )
+    speculation = config.speculative_config
+    has_draft = speculation is not None and speculation.draft_model_config not in (None, config.model_config)
+    if has_draft and (speculation.draft_load_config or config.load_config).load_format == "quarry":
+        raise ConfigurationError('a draft model needs its own loader: set "draft_load_config" in --speculative-config')
+
+
+def _rank_of(worker: Any) -> Rank:
+    rank: Rank = get_bound_model_loader(worker.get_model()).rank
+    return rank
+
+
+# The front end calls these by their names. Only a worker that loads from Quarry imports this file.
+WorkerBase.quarry_version = lambda worker: _rank_of(worker).version
+WorkerBase.quarry_stage = lambda worker, version: _rank_of(worker).stage(version)
+WorkerBase.quarry_apply = lambda worker, version: _rank_of(worker).apply(worker, version)

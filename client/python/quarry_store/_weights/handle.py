@@ -1,0 +1,187 @@
+"""The handles of a model's versions. Only the methods that take tensors import torch."""
+
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, Self
+
+from .. import _native
+from .._core.link import Handle, Link
+from ..errors import InvalidArgumentError
+from .slices import Model, TensorInfo
+
+if TYPE_CHECKING:
+    from .publisher import Publisher
+
+_WAIT_SECONDS = 600.0
+_STEP_MAX = 2**63 - 1
+
+
+@dataclass(frozen=True)
+class Version:
+    """A published version of a model."""
+
+    id: str
+    """Its step and a random number. The engines report it as their weight version."""
+    step: int
+    """The step that the trainer has given."""
+    size: int
+    """The bytes of all its tensors."""
+
+
+@dataclass(frozen=True)
+class Server:
+    """A server that follows a model."""
+
+    name: str
+    """The name under which it reports."""
+    version: str | None
+    """The ID of the version that it serves."""
+    error: str
+    """Why it could not switch to a newer one. Empty if it has not failed."""
+
+
+@dataclass(frozen=True, eq=False)
+class HeldVersion(Version):
+    """A version that stays in the cluster until `release`, or the end of a `with` block."""
+
+    _hold: _native.Hold = field(repr=False)
+
+    @cached_property
+    def tensors(self) -> dict[str, TensorInfo]:
+        """All its tensors by name."""
+        from .tensors import DTYPES
+
+        return {name: TensorInfo(DTYPES[dtype], tuple(shape)) for name, dtype, shape in self._hold.tensors()}
+
+    def read_into(self, model: Model) -> None:
+        """Fills a module or a state dict. Of a `DTensor` or a `Slice`, it reads only this process's part.
+
+        The tensors may have any type and device. A name or shape that the version lacks raises `InvalidArgumentError`
+        before anything is written. After any other error, some tensors may be filled in part.
+        """
+        from .tensors import bytes_of, describe, is_usable, on_host, slices_of
+
+        slices, targets = [], []
+        for name, part in slices_of(model):
+            if name not in self.tensors:
+                raise InvalidArgumentError(f"version {self.id} has no tensor {name!r}")
+            tensor, stored = part.tensor, self.tensors[name].dtype
+            slices.append((name, part, stored))
+            targets.append(tensor if is_usable(tensor, stored) else on_host(tensor.shape, stored, pinned=False))
+        # A state dict lists a tied weight under each of its names.
+        first = {(it.data_ptr(), it.nbytes): index for index, it in reversed(list(enumerate(targets)))}
+        chosen = sorted(first.values())
+        self._hold.read_into(describe(slices[it] for it in chosen), [bytes_of(targets[it]) for it in chosen]).wait()
+        for (_, part, _), target in zip(slices, targets, strict=True):
+            if target is not part.tensor:
+                part.tensor.copy_(target)
+
+    def release(self) -> None:
+        """Lets the version go."""
+        self._hold.release()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.release()
+
+
+class Reporter:
+    """Keeps a server in the list of `Weights.servers`, until `close` or the end of a `with` block."""
+
+    def __init__(self, native: _native.Reporter) -> None:
+        self._native = native
+
+    def set(self, version: Version | str | None, *, error: str = "") -> None:
+        """Says which version the server serves, and why it lacks a newer one. It does not wait for the cluster."""
+        self._native.set(_id(version), error)
+
+    def close(self) -> None:
+        """Takes the server off the list."""
+        self._native.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+
+class Weights(Handle[_native.Weights]):
+    """The versions of one model, from `Client.weights`. Only `publish` and `activate` need the role `writer`."""
+
+    def __init__(self, native: _native.Weights, link: Link, namespace: str, model: str) -> None:
+        super().__init__(native, link)
+        self._names = namespace, model
+        self._publisher: Publisher | None = None
+
+    def _reopen(self, client: _native.Client) -> _native.Weights:
+        return client.weights(*self._names, None).wait()
+
+    def __getstate__(self) -> dict[str, Any]:
+        return super().__getstate__() | {"_publisher": None}
+
+    def publish(
+        self, model: Model, *, step: int, dtype: Any = None, rewind: bool = False, group: Any = None
+    ) -> Version:
+        """Makes a module or a state dict the current version. With `torch.distributed`, all ranks call it.
+
+        Each rank writes its own slices. A plain tensor that several ranks have must be equal on them. The client's
+        first publish fences the model's earlier trainer, whose next one raises `ConflictError`.
+
+        Options:
+            step: the version's step. One below that of the current version raises `ConflictError`.
+            dtype: the type to which floating-point tensors are cast; by default each keeps its own.
+            rewind: allows a lower step, which moves the servers back.
+            group: the process group of the ranks; by default all.
+        """
+        from .publisher import Publisher
+
+        if not 0 <= step <= _STEP_MAX:
+            raise InvalidArgumentError(f"step must be from 0 to {_STEP_MAX}, found {step}")
+        self._publisher = self._publisher or Publisher()
+        return Version(**self._publisher.publish(self._native, model, step, dtype, rewind, group))
+
+    def wait_until_served(
+        self, version: Version | str | None = None, *, servers: int, timeout: float = _WAIT_SECONDS
+    ) -> None:
+        """Waits until this many servers serve `version` or a later one; by default the current one.
+
+        Raises `LostError` if the cluster has lost the current version, and `DeadlineError` after `timeout` seconds.
+        """
+        if servers < 0:
+            raise InvalidArgumentError(f"servers must not be negative, found {servers}")
+        self._native.wait_until_served(_id(version), servers, timeout).wait()
+
+    def wait(self, after: Version | str | None = None, *, timeout: float = _WAIT_SECONDS) -> HeldVersion:
+        """Holds the current version, once there is one other than `after`. Raises `DeadlineError` if none comes."""
+        return _held(self._native.wait(_id(after), timeout).wait())
+
+    def open(self, version: Version | str) -> HeldVersion:
+        """Holds one of the kept versions, or raises `VersionNotFoundError`."""
+        return _held(self._native.open(version if isinstance(version, str) else version.id).wait())
+
+    def versions(self) -> list[Version]:
+        """The kept versions. The current one is last."""
+        return [Version(**fields) for fields in self._native.versions().wait()]
+
+    def servers(self) -> list[Server]:
+        """The servers that have reported within 15 seconds, sorted by name."""
+        return [Server(*fields) for fields in self._native.servers().wait()]
+
+    def activate(self, version: Version | str) -> None:
+        """Makes a kept version the current one, until the next publish."""
+        self._native.activate(version if isinstance(version, str) else version.id).wait()
+
+    def report(self, server: str) -> Reporter:
+        """Enters a server of your own in the list of `servers`. The plug-ins for the engines do this by themselves."""
+        return Reporter(self._native.report(server).wait())
+
+
+def _id(version: Version | str | None) -> str | None:
+    return version.id if isinstance(version, Version) else version
+
+
+def _held(hold: _native.Hold) -> HeldVersion:
+    return HeldVersion(**hold.version(), _hold=hold)

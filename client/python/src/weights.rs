@@ -1,0 +1,199 @@
+//! The native classes behind Python's live weights. Slices and attempts cross as JSON, which ranks can send each other.
+
+use crate::{
+    call::Call,
+    failure::{Exception, Kind},
+    loans::check_disjoint,
+    memory::Exported,
+    objects::span,
+    process::ProcessLocal,
+};
+use futures::FutureExt as _;
+use parking_lot::Mutex;
+use pyo3::prelude::*;
+use quarry_client::weights::{self, Attempt, Rewind, ServerInfo, Slice, VersionId, VersionInfo, WeightsError};
+use serde::de::DeserializeOwned;
+use std::sync::Arc;
+
+#[pyclass(frozen, module = "quarry_store._native")]
+pub(crate) struct Weights(ProcessLocal<weights::Weights>);
+
+impl Weights {
+    pub(crate) fn new(weights: weights::Weights) -> Self {
+        Self(ProcessLocal::new(weights))
+    }
+
+    /// A call of `work` with the client's own timeout.
+    fn call<T, F>(&self, work: impl FnOnce(weights::Weights) -> F) -> PyResult<Call>
+    where
+        F: Future<Output = Result<T, WeightsError>> + Send + 'static,
+        T: for<'py> IntoPyObject<'py> + Send + 'static,
+    {
+        Call::new(None, work(self.0.get()?.clone()).map(|result| Ok(result?)).boxed())
+    }
+}
+
+#[pymethods]
+impl Weights {
+    fn begin(&self, step: u64, rewind: bool) -> PyResult<Call> {
+        let rewind = if rewind { Rewind::Allow } else { Rewind::Refuse };
+        self.call(|it| async move { Ok(serde_json::json!(it.begin(step, rewind).await?).to_string()) })
+    }
+
+    fn write(&self, attempt: &str, plan: &Plan, rank: usize, buffers: Vec<Bound<'_, PyAny>>) -> PyResult<Call> {
+        let attempt: Attempt = parse(attempt)?;
+        let sources = buffers.iter().map(Exported::readable).collect::<PyResult<Vec<_>>>()?;
+        let (layout, sources) = (Arc::clone(&plan.layout), Vec::from_iter(plan.own.iter().cloned().zip(sources)));
+        self.call(|it| async move { it.write(attempt, &layout, rank, &sources).await })
+    }
+
+    fn commit(&self, attempt: &str, plan: &Plan) -> PyResult<Call> {
+        let (attempt, layout) = (parse(attempt)?, Arc::clone(&plan.layout));
+        self.call(|it| async move { Ok(Version::from(it.commit(attempt, &layout).await?)) })
+    }
+
+    fn abort(&self, attempt: &str) -> PyResult<Call> {
+        let attempt = parse(attempt)?;
+        self.call(|it| async move { it.abort(attempt).await })
+    }
+
+    fn activate(&self, version: &str) -> PyResult<Call> {
+        let id = id(version)?;
+        self.call(|it| async move { it.activate(id).await })
+    }
+
+    fn versions(&self) -> PyResult<Call> {
+        self.call(|it| async move { Ok(Vec::from_iter(it.versions().await?.into_iter().map(Version::from))) })
+    }
+
+    fn watch(&self, after: Option<&str>, timeout: f64) -> PyResult<Call> {
+        let (after, timeout) = (after.map(id).transpose()?, span("timeout", timeout)?);
+        self.call(|it| async move { Ok(Version::from(it.watch(after, timeout).await?)) })
+    }
+
+    fn wait(&self, after: Option<&str>, timeout: f64) -> PyResult<Call> {
+        let (after, timeout) = (after.map(id).transpose()?, span("timeout", timeout)?);
+        self.call(|it| async move { it.wait(after, timeout).await.map(Hold::new) })
+    }
+
+    fn open(&self, version: &str) -> PyResult<Call> {
+        let id = id(version)?;
+        self.call(|it| async move { it.open(id).await.map(Hold::new) })
+    }
+
+    fn report(&self, server: String) -> PyResult<Call> {
+        self.call(|it| async move { Ok(Reporter(ProcessLocal::new(Mutex::new(Some(it.report(&server).await?))))) })
+    }
+
+    /// The name, version and error of each server.
+    fn servers(&self) -> PyResult<Call> {
+        let fields = |it: ServerInfo| (it.name, it.version.map(|id| id.to_string()), it.error);
+        self.call(|it| async move { Ok(Vec::from_iter(it.servers().await?.into_iter().map(fields))) })
+    }
+
+    fn wait_until_served(&self, version: Option<&str>, servers: usize, timeout: f64) -> PyResult<Call> {
+        let (version, timeout) = (version.map(id).transpose()?, span("timeout", timeout)?);
+        self.call(|it| async move { it.wait_until_served(version, servers, timeout).await })
+    }
+}
+
+/// The layout of all ranks' slices, and the slices of this one.
+#[pyclass(frozen, module = "quarry_store._native")]
+pub(crate) struct Plan {
+    layout: Arc<weights::Layout>,
+    own: Vec<Slice>,
+}
+
+#[pymethods]
+impl Plan {
+    #[new]
+    fn new(py: Python<'_>, ranks: Vec<String>, rank: usize) -> PyResult<Self> {
+        let plan = || {
+            let mut ranks = ranks.iter().map(|slices| parse(slices)).collect::<Result<Vec<Vec<Slice>>, _>>()?;
+            Ok::<_, Exception>(Self { layout: Arc::new(weights::Layout::plan(&ranks)?), own: ranks.swap_remove(rank) })
+        };
+        Ok(py.detach(plan)?)
+    }
+}
+
+/// A held version, until it is released.
+#[pyclass(frozen, module = "quarry_store._native")]
+pub(crate) struct Hold(ProcessLocal<Mutex<Option<Arc<weights::HeldVersion>>>>);
+
+impl Hold {
+    fn new(held: weights::HeldVersion) -> Self {
+        Self(ProcessLocal::new(Mutex::new(Some(Arc::new(held)))))
+    }
+
+    fn held(&self) -> Result<Arc<weights::HeldVersion>, Exception> {
+        self.0.get()?.lock().clone().ok_or_else(|| Exception::new(Kind::Closed, "the version was released"))
+    }
+}
+
+#[pymethods]
+impl Hold {
+    fn version(&self) -> PyResult<Version> {
+        Ok(Version::from(*self.held()?.info()))
+    }
+
+    /// The name, type and shape of each tensor.
+    fn tensors(&self) -> PyResult<Vec<(String, String, Vec<usize>)>> {
+        Ok(self.held()?.tensors().iter().cloned().map(|it| (it.name, it.dtype, it.shape)).collect())
+    }
+
+    fn read_into(&self, slices: &str, buffers: Vec<Bound<'_, PyAny>>) -> PyResult<Call> {
+        let held = self.held()?;
+        let targets = buffers.iter().map(Exported::writable).collect::<PyResult<Vec<_>>>()?;
+        check_disjoint(&targets)?;
+        let mut targets = Vec::from_iter(parse::<Vec<Slice>>(slices)?.into_iter().zip(targets));
+        Call::new(None, async move { Ok(held.read_into(&mut targets).await?) }.boxed())
+    }
+
+    fn release(&self) {
+        if let Ok(held) = self.0.get() {
+            held.lock().take();
+        }
+    }
+}
+
+/// A server's entry in the list of servers, until it is closed.
+#[pyclass(frozen, module = "quarry_store._native")]
+pub(crate) struct Reporter(ProcessLocal<Mutex<Option<weights::Reporter>>>);
+
+#[pymethods]
+impl Reporter {
+    fn set(&self, version: Option<&str>, error: &str) -> PyResult<()> {
+        if let Some(reporter) = &*self.0.get()?.lock() {
+            reporter.set(version.map(id).transpose()?, error);
+        }
+        Ok(())
+    }
+
+    fn close(&self) {
+        if let Ok(reporter) = self.0.get() {
+            reporter.lock().take();
+        }
+    }
+}
+
+/// The fields of `quarry_store.Version`, as a dictionary.
+#[derive(IntoPyObject)]
+struct Version {
+    id: String,
+    step: u64,
+    size: u64,
+}
+
+impl From<VersionInfo> for Version {
+    fn from(info: VersionInfo) -> Self {
+        Self { id: info.id.to_string(), step: info.id.step(), size: info.bytes }
+    }
+}
+
+fn id(text: &str) -> Result<VersionId, Exception> {
+    Ok(text.parse()?)
+}
+
+fn parse<T: DeserializeOwned>(json: &str) -> Result<T, Exception> {
+    serde_json::from_str(json).map_err(Exception::invalid)
+}

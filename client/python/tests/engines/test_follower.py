@@ -1,0 +1,125 @@
+"""The follower and the stage of the engines' plug-ins, on a real cluster in which nodes are killed."""
+
+import asyncio
+import os
+import signal
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import pytest
+import torch
+
+import quarry_store
+from quarry_store import LocalCluster, LostError, Weights
+from quarry_store._engines.live.follower import Follower
+from quarry_store._engines.live.source import Source
+from quarry_store._engines.live.stage import Needs, Stage
+from support import MIB, eventually, frozen, nodes
+
+ROWS = 512
+UNLOADABLE = 13
+
+
+def state(step: int) -> dict[str, torch.Tensor]:
+    return {f"layers.{layer}.w": torch.full((ROWS, 256), step) for layer in range(4)}
+
+
+class TwoRanks:
+    """An engine whose answer is the set of all numbers in its weights."""
+
+    def __init__(self, source: Source) -> None:
+        def half(rank: int) -> Needs:
+            return lambda tensors: {name: [((rank * ROWS // 2, (rank + 1) * ROWS // 2), (0, 256))] for name in tensors}
+
+        self.stages = [Stage(source, half(rank), reuses_memory=True) for rank in range(2)]
+        self.answers: list[set[int]] = []
+        self.numbers: set[int] = set()
+        self.during_pause = contextmanager(lambda: iter([None]))
+
+    async def stage(self, version: str) -> list[str]:
+        return [stage.advance(version) for stage in self.stages]
+
+    async def pause(self) -> None:
+        pass
+
+    async def apply(self, version: str) -> None:
+        with self.during_pause():
+            for stage in self.stages:
+                stage.take(version)
+            self.numbers = {n for stage in self.stages for it in stage.slices.values() for n in it.unique().tolist()}
+        assert self.numbers != {UNLOADABLE}, "these weights do not fit"
+
+    async def resume(self) -> None:
+        self.answers.append(self.numbers)
+
+
+@contextmanager
+def serving(cluster: LocalCluster) -> Iterator[TwoRanks]:
+    source = Source("quarry://models/policy", str(cluster.file))
+    engine, loop = TwoRanks(source), asyncio.new_event_loop()
+    follower = Follower(source, engine, None)
+    thread = threading.Thread(target=loop.run_forever)
+    thread.start()
+    try:
+        asyncio.run_coroutine_threadsafe(follower.start(8000), loop).result(60)
+        yield engine
+        loop.call_soon_threadsafe(follower.stop)
+    finally:
+        loop.call_soon_threadsafe(loop.call_later, 0.1, loop.stop)
+        thread.join()
+
+
+def publish(policy: Weights, step: int) -> None:
+    policy.publish(state(step), step=step)
+    policy.wait_until_served(servers=1, timeout=60)
+
+
+def test_a_server_has_one_whole_version_at_a_time_while_nodes_are_killed() -> None:
+    with quarry_store.up(data_nodes=3) as cluster, cluster.connect(timeout=60) as client:
+        values = client.create_namespace("models", memory=True, quota_bytes=128 * MIB)
+        policy = client.weights("models", "policy")
+        policy.publish(state(0), step=0)
+        with serving(cluster) as engine, policy.wait() as held:
+            # A pause that needed the cluster would not end.
+            engine.during_pause, usual = lambda: frozen(nodes(cluster)), engine.during_pause
+            publish(policy, 1)
+            engine.during_pause = usual
+
+            policy.publish(state(UNLOADABLE), step=2)
+            eventually(lambda: [it for it in policy.servers() if it.version and "do not fit" in it.error])
+
+            # The first meta node usually leads the directory.
+            for victim in nodes(cluster, "meta")[0], nodes(cluster, "data")[0]:
+                os.kill(victim, signal.SIGKILL)
+            for step in range(3, 6):
+                publish(policy, step)
+            assert engine.answers == [{0}, {1}, {1}, {3}, {4}, {5}]
+
+            kept = state(-1)
+            held.read_into(kept)
+            torch.testing.assert_close(kept, state(0))
+            eventually(lambda: all(len(it.resident) == 2 for it in values.stat_many(list(values.list())) if it))
+
+
+def test_a_lost_version_leaves_the_server_alone_and_is_reported_to_the_trainer(own_cluster: LocalCluster) -> None:
+    with own_cluster.connect(timeout=60) as client:
+        values = client.create_namespace("models", memory=True, quota_bytes=128 * MIB)
+        policy = client.weights("models", "policy")
+        policy.publish(state(0), step=0)
+        with serving(own_cluster) as engine:
+            fetch, lost = engine.stage, threading.Event()
+
+            async def fetch_after_the_loss(version: str) -> list[str]:
+                await asyncio.to_thread(lost.wait)
+                return await fetch(version)
+
+            engine.stage = fetch_after_the_loss
+            version = policy.publish(state(1), step=1)
+            values.delete(next(iter(values.list(f".weights/policy@{version.id}"))))
+            lost.set()
+            with pytest.raises(LostError, match=version.id):
+                policy.wait_until_served(servers=1)
+            eventually(lambda: "is lost" in policy.servers()[0].error)
+            publish(policy, 2)
+            assert engine.answers == [{0}, {2}]

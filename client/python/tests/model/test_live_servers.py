@@ -1,0 +1,180 @@
+"""Real servers follow two FSDP ranks, with the guide's commands. `tools/test-python --model` runs these tests."""
+
+import json
+import os
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+import torch
+from transformers import AutoModelForCausalLM
+
+import quarry_store
+import server as sglang
+from quarry_store import Weights
+from server_process import running
+from support import code_blocks, eventually
+from test_vllm_line import LINE, prompt
+from vllm_models import write_even_heads, write_experts
+from vllm_server import ENVIRONMENT, Answer, Server, free_port, serve
+from weights import download
+
+pytestmark = pytest.mark.timeout(3600)
+
+IMPORT, VLLM, SGLANG, CREDENTIALS, *_ = code_blocks("docs/use/weights.md", "sh")
+HERE = Path(__file__).parent
+ROUNDING = 1e-3
+WRITERS = {"dense": write_even_heads, "experts": write_experts}
+
+
+@dataclass
+class Rig:
+    folder: Path
+    cluster: Path
+    policy: Weights
+    step: int = 0
+
+    @property
+    def environment(self) -> dict[str, str]:
+        return {"QUARRY_CLUSTER": str(self.cluster), "QUARRY_CREDENTIALS": str(self.folder / "servers.pem")}
+
+    def train(self, servers: int) -> Path:
+        """Returns the folder with the step's checkpoint."""
+        self.step += 1
+        (self.folder / f"go-{self.step}").touch()
+        eventually(lambda: self.policy.versions()[-1].step == self.step, 300)
+        self.policy.wait_until_served(servers=servers, timeout=300)
+        return self.folder / str(self.step)
+
+    def vllm(self, *flags: str) -> AbstractContextManager[Server]:
+        variable, _, _, _, *documented = shlex.split(VLLM.replace("\\\n", ""))
+        environment = self.environment | dict([variable.split("=")]) | {"VLLM_SERVER_DEV_MODE": "0"}
+        return serve(self.folder / "config", LINE, *documented, *flags, environment=environment)
+
+
+@contextmanager
+def trainer(folder: Path, family: str) -> Iterator[Rig]:
+    """Imports a small random model. The servers get a folder without weights, and may only read the namespace."""
+    WRITERS[family](download(offline=True), folder / "base")
+    shutil.copytree(folder / "base", folder / "config", ignore=shutil.ignore_patterns("*.safetensors"))
+    with quarry_store.up(memory="2GiB") as cluster, cluster.connect() as client:
+        environment = ENVIRONMENT | {"QUARRY_CLUSTER": str(cluster.file)}
+        client.create_namespace("kv")
+        commands = IMPORT[IMPORT.index("quarry namespace") :].replace("smollm2", "base")
+        commands += CREDENTIALS.replace("reader --namespace models", "writer --namespace kv --namespace models:reader")
+        subprocess.run(["sh", "-ec", commands], cwd=folder, env=os.environ | environment, check=True)
+        launch = ["-m", "torch.distributed.run", "--nproc-per-node=2", "--master-addr=127.0.0.1"]
+        command = [sys.executable, *launch, f"--master-port={free_port()}", str(HERE / "live_trainer.py"), str(folder)]
+        with running(command, environment, "trainer ready"):
+            yield Rig(folder, cluster.file, client.weights("models", "policy"))
+
+
+def distance(checkpoint: Path, tokens: list[int], generated: list[int], log_probabilities: list[float]) -> float:
+    """How far an answer is from a cold start of Transformers on a checkpoint."""
+    model = AutoModelForCausalLM.from_pretrained(checkpoint, dtype=torch.float32)
+    with torch.inference_mode():
+        table = model(torch.tensor([tokens + generated])).logits[0, len(tokens) - 1 : -1].log_softmax(-1)
+    return float((table[range(len(generated)), generated] - torch.tensor(log_probabilities)).abs().max())
+
+
+def is_from(checkpoint: Path, tokens: list[int], answer: Answer) -> bool:
+    return distance(checkpoint, tokens, answer.tokens or [], answer.log_probabilities) < ROUNDING
+
+
+def ask(server: Server, tokens: list[int], **fields: object) -> Answer:
+    return server.ask(tokens, return_token_ids=True, **fields)
+
+
+def staged_mib(server: Server) -> float:
+    return float(re.findall(r"Quarry staged ([\d.]+) MiB", server.log.read_text())[-1])
+
+
+@pytest.mark.parametrize("family", WRITERS)
+def test_vllm_servers_of_one_and_two_ranks_follow_and_share_the_kv_of_each_version(family: str, tmp_path: Path) -> None:
+    tokens = prompt(family, 300)
+    with trainer(tmp_path, family) as rig, ExitStack() as servers:
+        one = servers.enter_context(rig.vllm())
+        assert is_from(tmp_path / "base", tokens, ask(one, tokens))
+        before = rig.train(servers=1)
+        two = servers.enter_context(rig.vllm("--tensor-parallel-size", "2"))
+        assert is_from(before, tokens, ask(two, tokens))
+
+        for _ in range(2):
+            checkpoint = rig.train(servers=2)
+            stored = one.counted("blocks_succeeded", 'kind="store"')
+            cold = ask(one, tokens)
+            eventually(lambda: one.counted("blocks_succeeded", 'kind="store"') >= stored + 4)  # noqa: B023
+            warm = ask(two, tokens)
+            assert (cold.cached_tokens, warm.cached_tokens) == (0, 256)
+            assert is_from(checkpoint, tokens, cold)
+            assert is_from(checkpoint, tokens, warm)
+            assert not is_from(before, tokens, cold)
+            before = checkpoint
+        assert staged_mib(two) < 0.52 * staged_mib(one)
+
+        with serve(before, None) as stock:
+            assert ask(stock, tokens).distance(cold) == 0
+
+
+def test_requests_neither_fail_nor_mix_versions_even_if_preempted_and_a_wrong_version_is_undone(tmp_path: Path) -> None:
+    # Six answers do not fit into this cache together.
+    flags = ["--num-gpu-blocks-override", "16", "--max-model-len", "256"]
+    with trainer(tmp_path, "dense") as rig, rig.vllm(*flags) as server, ThreadPoolExecutor(6) as threads:
+        answers: list[tuple[list[int], Answer]] = []
+
+        def keep_asking(seed: int) -> None:
+            while rig.step < 4:
+                tokens = prompt((seed, len(answers)), 20)
+                answers.append((tokens, ask(server, tokens, max_tokens=120)))
+
+        clients = [threads.submit(keep_asking, seed) for seed in range(6)]
+        try:
+            checkpoints = [tmp_path / "base", *(rig.train(servers=1) for _ in range(4))]
+        finally:
+            rig.step = 4
+        for client in clients:
+            client.result()
+        versions = [[it for it in checkpoints if is_from(it, *answer)] for answer in answers]
+        assert all(len(it) == 1 for it in versions)
+        assert len({it[0] for it in versions}) >= 3
+        assert re.search(r"vllm:num_preemptions_total\S* [1-9]", server.request("GET", "/metrics").decode())
+
+        good = rig.policy.versions()[-1]
+        rig.policy.publish({"model.norm.weight": torch.zeros(128)}, step=5)
+        eventually(lambda: [it for it in rig.policy.servers() if it.version == good.id and "does not load" in it.error])
+        assert is_from(checkpoints[-1], answers[0][0], ask(server, answers[0][0]))
+
+
+def test_sglang_follows_and_keeps_its_kv_under_the_version(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    tokens = prompt("sglang", 300)
+    with trainer(tmp_path, "dense") as rig:
+        for name, value in (rig.environment | dict([SGLANG.split()[0].split("=")])).items():
+            monkeypatch.setenv(name, value)
+        with sglang.serve(tmp_path / "config", rig.cluster) as server:
+
+            def loaded_tokens(checkpoint: Path) -> int:
+                sampling = {"temperature": 0, "max_new_tokens": 8, "ignore_eos": True}
+                reply = server.post("/generate", input_ids=tokens, sampling_params=sampling, return_logprob=True)
+                meta = json.loads(reply)["meta_info"]
+                log_probabilities, generated, _ = zip(*meta["output_token_logprobs"], strict=True)
+                assert distance(checkpoint, tokens, list(generated), list(log_probabilities)) < ROUNDING
+                assert meta["weight_version"] == rig.policy.versions()[-1].id
+                server.flush()
+                return int((meta.get("cached_tokens_details") or {}).get("storage", 0))
+
+            assert loaded_tokens(tmp_path / "base") == 0
+            imported = rig.policy.versions()[-1]
+            checkpoint = rig.train(servers=1)
+            assert loaded_tokens(checkpoint) == 0 < loaded_tokens(checkpoint)
+            rig.policy.activate(imported)
+            rig.policy.wait_until_served(servers=1)
+            assert loaded_tokens(tmp_path / "base") > 0
+            assert "summed the model's tensors" not in server.log.read_text()
