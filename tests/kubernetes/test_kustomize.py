@@ -20,7 +20,8 @@ RELEASED_COMMIT = "0251190b"
 
 def shrink() -> None:
     edit(f"{BASE}/datanode.toml", r"region_bytes = .*", f"region_bytes = [{NODE_MIB * 2**20}]")
-    edit(f"{BASE}/datanode.yaml", r"minReadySeconds: \d+", "minReadySeconds: 0")
+    # The released manifests make the pause with the first field.
+    edit(f"{BASE}/datanode.yaml", r"(minReadySeconds|successThreshold): \d+", r"\1: 1")
 
 
 def set_tag(tag: str) -> None:

@@ -53,7 +53,8 @@ datanode:
   storage: { size: 20GiB, class: "" }
   # How long a stopping node may move its cache values to the others. The pod's grace period is a minute longer.
   drainSeconds: 240
-  # The pause between two pods of a rolling update, in which repair replaces the copies that were not moved.
+  # How long a node serves before its pod is ready. In this pause between two restarts or evictions, repair replaces
+  # the copies that were not moved.
   minReadySeconds: 30
   settings: {}
   nodeSelector: {}

@@ -31,10 +31,8 @@ spec:
   serviceName: quarry-datanode
   replicas: 3
   podManagementPolicy: Parallel
-  # Updates restart one pod at a time, and each node drains itself first.
+  # A rolling update restarts one pod at a time. It ignores unready pods with lower numbers, so begin it with none.
   updateStrategy: { type: RollingUpdate }
-  # The time for a restarted node to report its journal, and for repair to replace the copies that were not moved.
-  minReadySeconds: 30
   selector:
     matchLabels: { app.kubernetes.io/name: quarry, app.kubernetes.io/part-of: quarry, app.kubernetes.io/component: datanode }
   template:
@@ -131,7 +129,14 @@ spec:
           # /livez succeeds during recovery, so a slow start is not killed. /readyz succeeds once the node serves.
           startupProbe: { httpGet: { path: /livez, port: admin }, periodSeconds: 2, failureThreshold: 150 }
           livenessProbe: { httpGet: { path: /livez, port: admin }, periodSeconds: 10, timeoutSeconds: 5, failureThreshold: 3 }
-          readinessProbe: { httpGet: { path: /readyz, port: admin }, periodSeconds: 3, timeoutSeconds: 3, failureThreshold: 2 }
+          # The pod is ready once its node has served for successThreshold seconds. Updates and evictions thus leave time for the
+          # node to report its journal, and for repair to replace the copies that were not moved. Clients do not wait for this.
+          readinessProbe:
+            httpGet: { path: /readyz, port: admin }
+            periodSeconds: 1
+            timeoutSeconds: 3
+            failureThreshold: 6
+            successThreshold: 31
           volumeMounts:
             - { name: config, mountPath: /etc/quarry/config, readOnly: true }
             - { name: cluster, mountPath: /etc/quarry/cluster, readOnly: true }

@@ -31,7 +31,7 @@ spec:
   serviceName: quarry-meta
   replicas: 3
   podManagementPolicy: Parallel
-  # Updates restart one pod at a time and wait until it is ready.
+  # A rolling update restarts one pod at a time. It ignores unready pods with lower numbers, so begin it with none.
   updateStrategy: { type: RollingUpdate }
   selector:
     matchLabels: { app.kubernetes.io/name: quarry, app.kubernetes.io/part-of: quarry, app.kubernetes.io/component: meta }

@@ -72,10 +72,10 @@ args:
 - { name: POD_IP, valueFrom: { fieldRef: { fieldPath: status.podIP } } }
 {{- end }}
 
-{{- define "quarry.nodeProbes" -}}
+{{- define "quarry.nodeLiveness" -}}
 # /livez succeeds during recovery, so a slow start is not killed. /readyz succeeds once the node serves.
 startupProbe: { httpGet: { path: /livez, port: admin }, periodSeconds: 2, failureThreshold: 150 }
-{{ include "quarry.probes" . }}
+{{ include "quarry.liveness" . }}
 {{- end }}
 
 {{- define "quarry.nodeMounts" -}}

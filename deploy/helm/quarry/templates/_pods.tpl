@@ -83,8 +83,11 @@ securityContext:
     drop: [ALL]
 {{- end }}
 
-{{- define "quarry.probes" -}}
+{{- define "quarry.liveness" -}}
 livenessProbe: { httpGet: { path: /livez, port: admin }, periodSeconds: 10, timeoutSeconds: 5, failureThreshold: 3 }
+{{- end }}
+
+{{- define "quarry.readiness" -}}
 readinessProbe: { httpGet: { path: /readyz, port: admin }, periodSeconds: 3, timeoutSeconds: 3, failureThreshold: 2 }
 {{- end }}
 

@@ -59,7 +59,7 @@
       {{- fail (printf "this would change the image of meta nodes and data nodes at once. Upgrade the meta nodes first, with --set image.tag=%s,meta.image.tag=%s. To go back to an older release, swap those two tags" $old $new) }}
     {{- end }}
     {{- if and (eq $new $metaTag) (lt (dig "status" "updatedReplicas" 0 $meta | int) (int $meta.spec.replicas)) }}
-      {{- fail "some meta nodes still run their old image: wait for `kubectl rollout status statefulset/quarry-meta`" }}
+      {{- fail "some meta nodes still run their old image: once all their pods are ready, repeat the first step of the upgrade with --wait" }}
     {{- end }}
   {{- end }}
 {{- end }}

@@ -33,10 +33,8 @@ spec:
   serviceName: quarry-datanode
   replicas: {{ .Values.datanode.replicas }}
   podManagementPolicy: Parallel
-  # Updates restart one pod at a time, and each node drains itself first.
-  updateStrategy: { type: RollingUpdate }
-  # The time for a restarted node to report its journal, and for repair to replace the copies that were not moved.
-  minReadySeconds: {{ if .Values.trial }}0{{ else }}{{ .Values.datanode.minReadySeconds }}{{ end }}
+  # A rolling update restarts one pod at a time. It ignores unready pods with lower numbers, so begin it with none.
+  {{- include "quarry.updateStrategy" (list . "datanode") | nindent 2 }}
   selector:
     matchLabels: {{ include "quarry.labels" "datanode" }}
   template:
@@ -89,7 +87,8 @@ spec:
           ports:
             - { name: grpc, containerPort: 7500 }
             - { name: admin, containerPort: 7501 }
-          {{- include "quarry.nodeProbes" . | nindent 10 }}
+          {{- include "quarry.nodeLiveness" . | nindent 10 }}
+          {{- include "quarry.delayedReadiness" . | nindent 10 }}
           volumeMounts:
             {{- include "quarry.nodeMounts" . | nindent 12 }}
             {{- if $tier.enabled }}

@@ -45,7 +45,8 @@ spec:
             - { name: admin, containerPort: 9001 }
           # SIGTERM closes the port at once, so the Service must drop the pod first.
           lifecycle: { preStop: { exec: { command: [sleep, "5"] } } }
-          {{- include "quarry.probes" . | nindent 10 }}
+          {{- include "quarry.liveness" . | nindent 10 }}
+          {{- include "quarry.readiness" . | nindent 10 }}
           volumeMounts:
             - { name: cluster, mountPath: /etc/quarry/cluster, readOnly: true }
             - { name: keys, mountPath: /etc/quarry/gateway, readOnly: true }

@@ -27,8 +27,8 @@ spec:
   serviceName: quarry-meta
   replicas: {{ .Values.meta.replicas }}
   podManagementPolicy: Parallel
-  # Updates restart one pod at a time and wait until it is ready.
-  updateStrategy: { type: RollingUpdate }
+  # A rolling update restarts one pod at a time. It ignores unready pods with lower numbers, so begin it with none.
+  {{- include "quarry.updateStrategy" (list . "meta") | nindent 2 }}
   selector:
     matchLabels: {{ include "quarry.labels" "meta" }}
   template:
@@ -58,7 +58,8 @@ spec:
           ports:
             - { name: grpc, containerPort: 7400 }
             - { name: admin, containerPort: 7401 }
-          {{- include "quarry.nodeProbes" . | nindent 10 }}
+          {{- include "quarry.nodeLiveness" . | nindent 10 }}
+          {{- include "quarry.readiness" . | nindent 10 }}
           volumeMounts:
             {{- include "quarry.nodeMounts" . | nindent 12 }}
           resources:
