@@ -13,6 +13,12 @@ image:
 # Lets all pods share one small machine. Such a cluster does not survive the loss of that machine.
 trial: false
 
+# The number of the pods' user and group. On OpenShift, which chooses them itself, set this to "assigned".
+user: 7400
+
+# Listens on [::] instead of 0.0.0.0. Set it if a pod's first or only address is IPv6.
+ipv6: false
+
 # Quarry's namespaces, each with options of `quarry namespace create`, such as
 #   runs: { origin: "s3://my-bucket/runs", upload-rate: 100MiB/s }
 # The chart creates the missing ones, and never changes or deletes one. `kv: null` leaves out the default.
@@ -40,6 +46,12 @@ meta:
   settings: {}
   nodeSelector: {}
   tolerations: []
+  priorityClassName: ""
+  podAnnotations: {}
+  # Further arguments of the container, volumes of the pod, and their mounts, each as Kubernetes writes them.
+  extraArgs: []
+  extraVolumes: []
+  extraVolumeMounts: []
 
 datanode:
   replicas: 3
@@ -59,6 +71,14 @@ datanode:
   settings: {}
   nodeSelector: {}
   tolerations: []
+  priorityClassName: ""
+  podAnnotations: {}
+  extraArgs: []
+  # For a store with a private CA, set origin.env.AWS_CA_BUNDLE to /etc/ca/ca.crt, and mount that file:
+  #   extraVolumes: [{ name: ca, configMap: { name: store-ca } }]
+  #   extraVolumeMounts: [{ name: ca, mountPath: /etc/ca }]
+  extraVolumes: []
+  extraVolumeMounts: []
 
 # The access mode of all claims. Use ReadWriteOnce if your storage driver lacks this one.
 accessMode: ReadWriteOncePod
@@ -78,6 +98,9 @@ origin:
   podLabels: {}
   # An existing ReadWriteMany claim, as the root of folder:// origins.
   folderClaim: ""
+  # The group of that claim's top folder, which becomes the data nodes' fsGroup. Unless that folder has this group and
+  # the mode g+rwxs, Kubernetes may change the group and mode of every file in the claim. 0 stands for the pods' own group.
+  folderGroup: 0
 
 # A second claim for each data node, a tenth larger than the tier. Name a class of local SSDs.
 diskTier:
@@ -110,14 +133,25 @@ gateway:
   secret: quarry-gateway
   nodeSelector: {}
   tolerations: []
+  priorityClassName: ""
+  podAnnotations: {}
+  # For HTTPS, with the certificate in the Secret gateway-tls:
+  #   extraArgs: [--tls-certificate=/etc/tls/tls.crt, --tls-key=/etc/tls/tls.key]
+  #   extraVolumes: [{ name: tls, secret: { secretName: gateway-tls, defaultMode: 0440 } }]
+  #   extraVolumeMounts: [{ name: tls, mountPath: /etc/tls }]
+  extraArgs: []
+  extraVolumes: []
+  extraVolumeMounts: []
 
 # A pod in which to run raft-admin and quarry. Anyone who may exec into it is an administrator.
 admin:
   enabled: true
   memory: 2GiB
-  # These two also place the bootstrap Job.
+  # The following also apply to the bootstrap Job.
   nodeSelector: {}
   tolerations: []
+  priorityClassName: ""
+  podAnnotations: {}
 
 # For the Prometheus Operator. Prometheus's pods need the label quarry.io/monitoring: "true".
 podMonitor:

@@ -13,11 +13,13 @@ spec:
     spec:
       terminationGracePeriodSeconds: 1
       automountServiceAccountToken: false
-      securityContext: { fsGroup: 7400 }
+      # On OpenShift, remove fsGroup.
+      securityContext: { runAsNonRoot: true, fsGroup: 7400, seccompProfile: { type: RuntimeDefault } }
       containers:
         - name: client
           image: localhost/quarry:0.5.0
           command: [sleep, infinity]
+          securityContext: { allowPrivilegeEscalation: false, capabilities: { drop: [ALL] } }
           env:
             - { name: QUARRY_CLUSTER, value: /etc/quarry/cluster.toml }
             - { name: QUARRY_CREDENTIALS, value: /etc/quarry/client.pem }

@@ -64,6 +64,7 @@ args:
   {{- end }}
   {{- end }}
   {{- end }}
+  {{- with (get (first .) (last .)).extraArgs }}{{ toYaml . | nindent 2 }}{{ end }}
 {{- end }}
 
 {{- define "quarry.podVariables" -}}

@@ -46,16 +46,42 @@ requests: { cpu: {{ index . 1 | quote }}, memory: {{ last . }} }
 {{- end }}
 {{- end }}
 
-{{/* Where a pod runs, and as whom. Takes the values and the component's values. */}}
+{{/* The number of the pods' user and group, or nothing if the platform assigns them. Takes the values. */}}
+{{- define "quarry.user" -}}
+{{ if not (kindIs "string" .user) }}{{ .user | default 7400 | int64 }}{{ end }}
+{{- end }}
+
+{{/* The address of a listener, without its port. */}}
+{{- define "quarry.anyAddress" -}}
+{{ if .Values.ipv6 }}[::]{{ else }}0.0.0.0{{ end }}
+{{- end }}
+
+{{/* A pod's annotations, if it has any. Takes the component's values, and optionally the text of its configuration. */}}
+{{- define "quarry.annotations" -}}
+{{- $annotations := deepCopy ((first .).podAnnotations | default dict) }}
+{{- /* A new configuration restarts the pods. */}}
+{{- range rest . }}
+  {{- $_ := set $annotations "checksum/config" (sha256sum .) }}
+{{- end }}
+{{- with $annotations }}annotations: {{ toJson . }}{{ end }}
+{{- end }}
+
+{{/* Where a pod runs, and as whom. Takes the values, the component's values, and optionally a group for the volumes. */}}
 {{- define "quarry.pod" -}}
-{{- $component := last . -}}
+{{- $component := index . 1 }}
+{{- $user := include "quarry.user" (first .) }}
+{{- $volumeGroup := slice . 2 | first | default $user -}}
 automountServiceAccountToken: false
 enableServiceLinks: false
 securityContext:
   runAsNonRoot: true
-  runAsUser: 7400
-  runAsGroup: 7400
-  fsGroup: 7400
+  {{- with $user }}
+  runAsUser: {{ . }}
+  runAsGroup: {{ . }}
+  {{- end }}
+  {{- with $volumeGroup }}
+  fsGroup: {{ int64 . }}
+  {{- end }}
   {{- if $component.storage }}
   fsGroupChangePolicy: OnRootMismatch
   {{- end }}
@@ -66,6 +92,9 @@ imagePullSecrets:
   - name: {{ quote . }}
   {{- end }}
 {{- end }}
+{{- with $component.priorityClassName }}
+priorityClassName: {{ quote . }}
+{{- end }}
 {{- with $component.nodeSelector }}
 nodeSelector: {{ toJson . }}
 {{- end }}
@@ -74,7 +103,6 @@ tolerations: {{ toJson . }}
 {{- end }}
 {{- end }}
 
-{{/* A container's security context. It ends with the capabilities, so that a caller can add one. */}}
 {{- define "quarry.unprivileged" -}}
 securityContext:
   allowPrivilegeEscalation: false

@@ -36,6 +36,7 @@ spec:
   template:
     metadata:
       labels: {{ include "quarry.labels" "admin" }}
+      {{- with include "quarry.annotations" (list .Values.admin) }}{{ nindent 6 . }}{{ end }}
     spec:
       {{- include "quarry.adminPod" . | nindent 6 }}
 {{- end }}

@@ -50,7 +50,7 @@ metadata:
   name: quarry-bootstrap
   {{- else }}
   # A Job cannot be changed, so each one has a new name. The digest serves `helm template`, which counts no revisions.
-  name: quarry-bootstrap-{{ .Release.Revision }}-{{ sha256sum $pod | trunc 6 }}
+  name: quarry-bootstrap-{{ .Release.Revision }}-{{ print $pod .Values.admin.podAnnotations | sha256sum | trunc 6 }}
   {{- end }}
   labels: {{ include "quarry.labels" "bootstrap" }}
 spec:
@@ -66,5 +66,6 @@ spec:
   template:
     metadata:
       labels: {{ include "quarry.labels" "bootstrap" }}
+      {{- with include "quarry.annotations" (list .Values.admin) }}{{ nindent 6 . }}{{ end }}
     spec:
       {{- $pod | nindent 6 }}

@@ -90,6 +90,19 @@
   {{- fail (printf "meta.shards must be %d, as in the cluster's bootstrap plan" $shards) }}
 {{- end }}
 
+{{- /* A mount can change the group of all files in a claim, and there is no way back. A mounted one is past that. */}}
+{{- $folderClaim := .Values.origin.folderClaim }}
+{{- if and $folderClaim (not .Values.origin.folderGroup) (lookup "v1" "PersistentVolumeClaim" .Release.Namespace $folderClaim) }}
+  {{- $mounted := list }}
+  {{- $pod := lookup "v1" "Pod" .Release.Namespace "quarry-datanode-0" }}
+  {{- range concat (dig "spec" "template" "spec" "volumes" list $data) (dig "spec" "volumes" list $pod) }}
+    {{- $mounted = append $mounted (dig "persistentVolumeClaim" "claimName" "" .) }}
+  {{- end }}
+  {{- if not (has $folderClaim $mounted) }}
+    {{- fail (printf "Kubernetes may change the group of every file in the claim %s. To prevent that, give its top folder the mode g+rwxs, and set origin.folderGroup to that folder's group. For an empty claim, set it to 7400" $folderClaim) }}
+  {{- end }}
+{{- end }}
+
 {{- /* The plan is applied along with the Secrets. Without it, they are yet to come, or lookups find nothing. */}}
 {{- $gateway := .Values.gateway }}
 {{- if and $plan $gateway.enabled (not (lookup "v1" "Secret" .Release.Namespace $gateway.secret)) }}

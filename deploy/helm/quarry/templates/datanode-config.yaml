@@ -12,10 +12,10 @@ data:
     cluster = "/etc/quarry/cluster/cluster.toml"
     key = "/run/quarry/node.key"
     data_dir = "/var/lib/quarry/data"
-    listen = "0.0.0.0:7500"
+    listen = "{{ include "quarry.anyAddress" . }}:7500"
 
     [admin]
-    listen = "0.0.0.0:7501"
+    listen = "{{ include "quarry.anyAddress" . }}:7501"
 
     [memory]
     # The sum must stay below the container's memory limit. A margin of 512 MiB is enough for the process itself.

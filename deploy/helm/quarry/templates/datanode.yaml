@@ -42,8 +42,8 @@ spec:
       labels:
         {{- merge (include "quarry.labels" "datanode" | fromYaml) ($origin.podLabels | default dict) | toYaml | nindent 8 }}
       {{- if not .Values.kustomize }}
-      # A new configuration restarts the pods.
-      annotations: { checksum/config: {{ include (print .Template.BasePath "/datanode-config.yaml") . | sha256sum | quote }} }
+      {{- $config := include (print .Template.BasePath "/datanode-config.yaml") . }}
+      {{- include "quarry.annotations" (list .Values.datanode $config) | nindent 6 }}
       {{- end }}
     spec:
       # SIGTERM stops the node within cache.drain_timeout plus 10 s. The rest is a margin.
@@ -55,7 +55,7 @@ spec:
       hostNetwork: true
       dnsPolicy: ClusterFirstWithHostNet
       {{- end }}
-      {{- include "quarry.pod" (list .Values .Values.datanode) | nindent 6 }}
+      {{- include "quarry.pod" (list .Values .Values.datanode $origin.folderGroup) | nindent 6 }}
       {{- if not .Values.trial }}
       {{- include "quarry.spread" "datanode" | nindent 6 }}
       {{- end }}
@@ -97,18 +97,17 @@ spec:
             {{- if $origin.folderClaim }}
             - { name: origin, mountPath: /srv/quarry-origin }
             {{- end }}
+            {{- with .Values.datanode.extraVolumeMounts }}{{ toYaml . | nindent 12 }}{{ end }}
           resources:
             {{- include "quarry.requests" (list .Values .Values.datanode.cpu $memory) | nindent 12 }}
             limits: { memory: {{ $memory }}{{ if $rdma.enabled }}, {{ quote $rdma.resource }}: "1"{{ end }} }
           {{- include "quarry.unprivileged" . | nindent 10 }}
-              {{- if $rdma.enabled }}
-              add: [IPC_LOCK]
-              {{- end }}
       volumes:
         {{- include "quarry.nodeVolumes" (list .Values "datanode") | nindent 8 }}
         {{- with $origin.folderClaim }}
         - { name: origin, persistentVolumeClaim: { claimName: {{ quote . }} } }
         {{- end }}
+        {{- with .Values.datanode.extraVolumes }}{{ toYaml . | nindent 8 }}{{ end }}
   # The claims outlive their pods. Each must be larger than journal.size plus origin.cache.
   volumeClaimTemplates:
     - metadata: { name: data }

@@ -27,6 +27,7 @@ spec:
   template:
     metadata:
       labels: {{ include "quarry.labels" "gateway" }}
+      {{- with include "quarry.annotations" (list .Values.gateway) }}{{ nindent 6 . }}{{ end }}
     spec:
       terminationGracePeriodSeconds: 75
       {{- include "quarry.pod" (list .Values .Values.gateway) | nindent 6 }}
@@ -38,8 +39,9 @@ spec:
             - --cluster=/etc/quarry/cluster/cluster.toml
             - --credentials=/etc/quarry/gateway/client.pem
             - --keys=/etc/quarry/gateway/access-keys.toml
-            - --listen=0.0.0.0:9000
-            - --admin-listen=0.0.0.0:9001
+            - --listen={{ include "quarry.anyAddress" . }}:9000
+            - --admin-listen={{ include "quarry.anyAddress" . }}:9001
+            {{- with .Values.gateway.extraArgs }}{{ toYaml . | nindent 12 }}{{ end }}
           ports:
             - { name: s3, containerPort: 9000 }
             - { name: admin, containerPort: 9001 }
@@ -50,6 +52,7 @@ spec:
           volumeMounts:
             - { name: cluster, mountPath: /etc/quarry/cluster, readOnly: true }
             - { name: keys, mountPath: /etc/quarry/gateway, readOnly: true }
+            {{- with .Values.gateway.extraVolumeMounts }}{{ toYaml . | nindent 12 }}{{ end }}
           resources:
             {{- include "quarry.requests" (list .Values .Values.gateway.cpu $memory) | nindent 12 }}
             limits: { memory: {{ $memory }} }
@@ -57,6 +60,7 @@ spec:
       volumes:
         - { name: cluster, configMap: { name: quarry-cluster } }
         - { name: keys, secret: { secretName: {{ quote .Values.gateway.secret }}, defaultMode: 0440 } }
+        {{- with .Values.gateway.extraVolumes }}{{ toYaml . | nindent 8 }}{{ end }}
 ---
 # S3 clients need a label of their own: quarry.io/client would also open the data nodes' memory to them.
 apiVersion: networking.k8s.io/v1

@@ -11,10 +11,10 @@ data:
     cluster = "/etc/quarry/cluster/cluster.toml"
     key = "/run/quarry/node.key"
     data_dir = "/var/lib/quarry/data"
-    listen = "0.0.0.0:7400"
+    listen = "{{ include "quarry.anyAddress" . }}:7400"
 
     [admin]
-    listen = "0.0.0.0:7401"
+    listen = "{{ include "quarry.anyAddress" . }}:7401"
 
     [raft]
     shards = {{ .Values.meta.shards }}

@@ -35,8 +35,8 @@ spec:
     metadata:
       labels: {{ include "quarry.labels" "meta" }}
       {{- if not .Values.kustomize }}
-      # A new configuration restarts the pods.
-      annotations: { checksum/config: {{ include (print .Template.BasePath "/meta-config.yaml") . | sha256sum | quote }} }
+      {{- $config := include (print .Template.BasePath "/meta-config.yaml") . }}
+      {{- include "quarry.annotations" (list .Values.meta $config) | nindent 6 }}
       {{- end }}
     spec:
       # SIGTERM drains within 10 s, so no preStop hook is needed. The rest is a margin for busy machines.
@@ -62,12 +62,14 @@ spec:
           {{- include "quarry.readiness" . | nindent 10 }}
           volumeMounts:
             {{- include "quarry.nodeMounts" . | nindent 12 }}
+            {{- with .Values.meta.extraVolumeMounts }}{{ toYaml . | nindent 12 }}{{ end }}
           resources:
             {{- include "quarry.requests" (list .Values .Values.meta.cpu $memory) | nindent 12 }}
             limits: { memory: {{ $memory }} }
           {{- include "quarry.unprivileged" . | nindent 10 }}
       volumes:
         {{- include "quarry.nodeVolumes" (list .Values "meta") | nindent 8 }}
+        {{- with .Values.meta.extraVolumes }}{{ toYaml . | nindent 8 }}{{ end }}
   # The volume for the log and snapshots. It outlives the pods and the StatefulSet.
   persistentVolumeClaimRetentionPolicy: { whenDeleted: Retain, whenScaled: Retain }
   volumeClaimTemplates:

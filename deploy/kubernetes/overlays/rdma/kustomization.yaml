@@ -1,8 +1,8 @@
 # The example for InfiniBand or RoCE. Data nodes use the verbs;ofi_rxm provider, the host network, its RDMA cards
 # and locked memory. This overlay is untested on real hardware; see docs/operate/rdma.md. Replace 10.1.0.0/16 by
-# the subnets of your cards, and adapt their resource name to your device plugin. The
-# container runtime limits locked memory (LimitMEMLOCK of containerd or cri-o), and IPC_LOCK alone does not lift that
-# limit for a non-root user.
+# the subnets of your cards, and adapt their resource name to your device plugin. Raise the
+# container runtime's limit of locked memory (LimitMEMLOCK of containerd or cri-o). The capability IPC_LOCK would not
+# lift it, because the nodes do not run as root.
 #
 # Network policies cannot select host-network pods by label. The meta nodes therefore admit the hosts by address
 # (replace 10.0.0.0/16), and the quarry-datanode policy does not apply. Protect the data nodes' ports, including the
@@ -22,7 +22,6 @@ patches:
       - { op: add, path: /spec/template/spec/containers/0/env/-, value: { name: QUARRY_FABRIC__PORTS, value: "10000-29999" } }
       - { op: add, path: /spec/template/spec/dnsPolicy, value: ClusterFirstWithHostNet }
       - { op: add, path: /spec/template/spec/containers/0/resources/limits/rdma~1hca, value: "1" }
-      - { op: add, path: /spec/template/spec/containers/0/securityContext/capabilities/add, value: [IPC_LOCK] }
   - target: { kind: NetworkPolicy, name: quarry-meta }
     patch: |
       - { op: test, path: /spec/ingress/0/ports/0/port, value: grpc }
