@@ -29,7 +29,9 @@ spec:
       containers:
         - name: vllm
           image: localhost/quarry-vllm:0.5.0
-          command: [vllm, serve]
+          # The pod's /dev/shm outlives a killed container, whose files would fill it. Do not share it with other pods.
+          command: [sh, -c, 'rm -rf /dev/shm/* && exec vllm serve "$@"', sh]
+          # If the pods have only IPv6, add --host=:: for the probe.
           args:
             - Qwen/Qwen3-0.6B
             - --max-model-len=8192

@@ -35,6 +35,11 @@ data:
     # network.yaml admits these ports.
     ports = "7600-7999"
     {{- end }}
+    {{- if .Values.localPath.enabled }}
+    # Engines mount the socket's folder at the same path, and have this group.
+    local_socket = "/run/quarry-local/data.sock"
+    local_group = "7400"
+    {{- end }}
 
     [cache]
     # The pod's grace period must be a minute longer.

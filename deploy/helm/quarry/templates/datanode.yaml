@@ -5,6 +5,7 @@
 {{- $origin := .Values.origin }}
 {{- $account := $origin.serviceAccount.name | default "quarry-datanode" }}
 {{- $rdma := .Values.rdma }}
+{{- $hasLocalPath := .Values.localPath.enabled }}
 {{- $tier := .Values.diskTier }}
 {{- $storage := .Values.datanode.storage -}}
 # The data nodes. A restarted pod loses its memory and recovers its durable values from the journal on its volume.
@@ -61,6 +62,21 @@ spec:
       {{- end }}
       initContainers:
         {{- include "quarry.identity" (list .Values $tag "data" 101) | nindent 8 }}
+        {{- if $hasLocalPath }}
+        # The kubelet creates the socket's folder for root, and fsGroup does not apply to a hostPath.
+        - name: local-path
+          {{- include "quarry.image" (list .Values $tag) | nindent 10 }}
+          command: [chown, {{ include "quarry.user" .Values | quote }}, /run/quarry-local]
+          volumeMounts:
+            - { name: local-path, mountPath: /run/quarry-local }
+          resources: { requests: { cpu: 10m, memory: 16Mi }, limits: { memory: 64Mi } }
+          securityContext:
+            runAsNonRoot: false
+            runAsUser: 0
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: { drop: [ALL], add: [CHOWN] }
+        {{- end }}
       containers:
         - name: quarry
           {{- include "quarry.image" (list .Values $tag) | nindent 10 }}
@@ -97,6 +113,9 @@ spec:
             {{- if $origin.folderClaim }}
             - { name: origin, mountPath: /srv/quarry-origin }
             {{- end }}
+            {{- if $hasLocalPath }}
+            - { name: local-path, mountPath: /run/quarry-local }
+            {{- end }}
             {{- with .Values.datanode.extraVolumeMounts }}{{ toYaml . | nindent 12 }}{{ end }}
           resources:
             {{- include "quarry.requests" (list .Values .Values.datanode.cpu $memory) | nindent 12 }}
@@ -106,6 +125,9 @@ spec:
         {{- include "quarry.nodeVolumes" (list .Values "datanode") | nindent 8 }}
         {{- with $origin.folderClaim }}
         - { name: origin, persistentVolumeClaim: { claimName: {{ quote . }} } }
+        {{- end }}
+        {{- if $hasLocalPath }}
+        - { name: local-path, hostPath: { path: /run/quarry-local/{{ .Release.Namespace }}, type: DirectoryOrCreate } }
         {{- end }}
         {{- with .Values.datanode.extraVolumes }}{{ toYaml . | nindent 8 }}{{ end }}
   # The claims outlive their pods. Each must be larger than journal.size plus origin.cache.
