@@ -241,9 +241,9 @@ def publish_halves(policy: Weights, step: int, dying_rank: int | None) -> None:
     rank, on_each = torch.distributed.get_rank(), Ranks.on_each
 
     def die_after_the_write(self: Ranks, work: object) -> list:
-        # Only the write returns nothing on all ranks.
+        # Only the write returns an empty tuple.
         results = on_each(self, work)
-        if results == [None, None] and rank == dying_rank:
+        if results == [(), ()] and rank == dying_rank:
             os.kill(os.getpid(), signal.SIGKILL)
         return results
 

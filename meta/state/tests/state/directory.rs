@@ -67,7 +67,7 @@ fn record(node: u64, incarnation: Incarnation, epoch: u64) -> Signed<RegionRecor
 
 pub(crate) struct Bench {
     pub(crate) directory: Directory,
-    at: u64,
+    pub(crate) at: u64,
 }
 
 impl Bench {
