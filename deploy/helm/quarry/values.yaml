@@ -14,6 +14,7 @@ image:
 trial: false
 
 # The number of the pods' user and group. On OpenShift, which chooses them itself, set this to "assigned".
+# Choose it when you install, because the files in the claims keep their owner.
 user: 7400
 
 # Listens on [::] instead of 0.0.0.0. Set it if a pod's first or only address is IPv6.
