@@ -70,6 +70,11 @@ class Machine:
         (self.folder / RESTART_REQUEST).touch()
         wait_until("the kubelet has restarted", lambda: not (self.folder / RESTART_REQUEST).exists())
 
+    def kill_container(self, container_id: str) -> None:
+        """A container's first process ignores a SIGKILL from inside."""
+        task = container_id.removeprefix("containerd://")
+        sh(f"ctr --address {self.runtime_socket} --namespace k8s.io tasks kill --signal KILL {task}")
+
     def boot(self) -> None:
         """Runs inside the machine's sandbox, until the cluster ends."""
         sandbox.seal()

@@ -7,6 +7,8 @@ from pathlib import Path
 
 from commands import REPOSITORY, sh
 
+RELEASED_COMMIT = "0251190b"
+
 
 @dataclass(frozen=True)
 class Page:
@@ -41,6 +43,10 @@ def copy_deploy(folder: Path) -> None:
     )
     # The stand-in needs neither vLLM's GPU nor its processors.
     edit(folder / "deploy/kubernetes/engines/vllm.yaml", r"(requests|limits): \{.*", r"\1: {}")
+
+
+def copy_released_deploy() -> None:
+    sh(f"rm -r deploy; git -C {REPOSITORY} archive {RELEASED_COMMIT} deploy | tar -x")
 
 
 def edit(file: Path | str, pattern: str, replacement: str) -> None:

@@ -1,20 +1,22 @@
 """The guide's tasks, with the Helm chart."""
 
+import json
 import os
 import re
 import time
 from collections.abc import Iterator
+from datetime import datetime
 from pathlib import Path
 
 import pytest
 
 import cluster
 import images
-from commands import CommandError, create, sh, wait_until
+from commands import CommandError, Object, create, sh, wait_until
 from installed import Admin, assert_upgraded_in_order, container, get, is_ready, no_restarts, pods, renewed_in_place
 from load import NODE_MIB, Load
 from machine import Machine
-from manual import GUIDE, REFERENCE
+from manual import GUIDE, REFERENCE, copy_deploy, copy_released_deploy
 from policies import assert_only_clients_are_admitted
 
 CLIENT = "client-engines.pem"
@@ -38,6 +40,13 @@ class TestTrial:
     def test_two_plain_pods_share_a_value(self) -> None:
         assert GUIDE.follow("Without GPUs").endswith("hello")
 
+    def test_pod_security_restricted_admits_the_chart_and_the_plain_pods(self) -> None:
+        sh("kubectl create namespace strict; kubectl label namespace strict pod-security.kubernetes.io/warn=restricted")
+        chart = "helm template deploy/helm/quarry -n strict --set gateway.enabled=true"
+        for manifests in (chart, f"{chart},user=assigned", "cat deploy/kubernetes/engines/clients.yaml"):
+            sh(f"{manifests} | kubectl -n strict apply --dry-run=server --warnings-as-errors -f -")
+        assert not re.search(r"(runAsUser|runAsGroup|fsGroup):", sh(f"{chart},user=assigned"))
+
     def test_the_admin_pod_lists_nodes_and_takes_a_backup(self) -> None:
         assert re.search(r"101 .*quarry-datanode-0", GUIDE.follow("Run commands"))
         REFERENCE.follow("Take a backup")
@@ -53,6 +62,7 @@ class TestTrial:
             ("meta.shards=2", "must be 1"),
             ("encryption.enabled=true", "needs the Secret quarry-master-key"),
             ("gateway.enabled=true", "needs the Secret quarry-gateway"),
+            ("localPath.enabled=true", "needs trial=false"),
         ],
     )
     def test_a_value_that_cannot_work_is_refused(self, value: str, refusal: str) -> None:
@@ -151,10 +161,104 @@ class TestUpkeep:
         """A new kubelet applies `fsGroup` again, which changes the modes of files that an init container has made."""
         names = ["quarry-meta-1", "quarry-datanode-1"]
         with load.undisturbed():
-            for machine in {pods()[name]["spec"]["nodeName"] for name in names}:
-                Machine(Path(os.environ["TEST_CLUSTER"]), int(machine.removeprefix("node-"))).restart_kubelet()
+            for machine in {machine_of(pods()[name]) for name in names}:
+                machine.restart_kubelet()
             for name in names:
                 assert restart_container(name) == 0
+
+
+class TestRollouts:
+    def test_an_update_spares_the_pods_beside_an_unready_one_and_then_keeps_the_default_pause(self) -> None:
+        GUIDE.follow("Start a cluster", {"trial=true": f"datanode.memory={NODE_MIB}MiB"})
+        load = Load(Admin("cluster"), CLIENT)
+        unready = "quarry-meta-0 quarry-datanode-0"
+        update = f"{HELM_UPGRADE} --set meta.podAnnotations.change=new,datanode.podAnnotations.change=new"
+
+        def updated() -> set[str]:
+            return {name for name, pod in pods().items() if "change" in pod["metadata"]["annotations"]}
+
+        with load.client, load.undisturbed():
+            sh(f"kubectl cordon -l kubernetes.io/hostname; kubectl -n quarry delete pod {unready}")
+            serving = {name for name, pod in pods().items() if is_ready(pod)}
+            notes = sh(update)
+            wait_until("the controller has seen the update", is_observed)
+            assert len(serving) == 4
+            assert serving == {name for name, pod in pods().items() if is_ready(pod)}
+
+            sh("\n".join(re.findall(r"kubectl .* delete pod .*", notes)))
+            sh("kubectl uncordon -l kubernetes.io/hostname")
+            load.admin.wait_until_whole()
+            assert updated() == set(unready.split())
+
+            assert "WARNING" not in sh(f"{update} --wait --timeout 10m")
+            load.admin.wait_until_whole()
+            assert updated() == set(pods())
+
+        # Only readiness holds back the next pod, as on the releases of Kubernetes that ignore this field.
+        assert "minReadySeconds" not in get("statefulset quarry-datanode")["spec"]
+        first, second = (pods()[f"quarry-datanode-{ordinal}"] for ordinal in (2, 1))
+        (ready,) = (it["lastTransitionTime"] for it in first["status"]["conditions"] if it["type"] == "Ready")
+        started = container(first)["state"]["running"]["startedAt"]
+        pause = (datetime.fromisoformat(ready) - datetime.fromisoformat(started)).total_seconds()
+        print(f"a data node's pod was ready {pause} s after its start")
+        # The kubelet adds a probe whenever it looks at an unready pod.
+        assert pause >= 25
+        assert second["metadata"]["creationTimestamp"] >= ready
+
+
+class TestLocalPath:
+    @pytest.fixture(scope="class", autouse=True)
+    @classmethod
+    def on_gpu_machines(cls, empty_kubernetes: None) -> None:
+        sh("kubectl label node node-2 node-3 node-4 pool=gpu --overwrite")
+        GUIDE.follow("Start a cluster", {"trial=true": f"datanode.memory={NODE_MIB}MiB,datanode.minReadySeconds=0"})
+        GUIDE.follow("Run a data node on each GPU machine")
+        sh("kubectl -n engines rollout status statefulset/vllm --timeout 5m")
+
+    def test_engines_run_beside_data_nodes_and_take_the_local_path(self) -> None:
+        assert {pod["spec"]["nodeName"] for pod in pods("datanode").values()} == {"node-2", "node-3", "node-4"}
+        assert "vllm-1: 896 of 903 tokens" in sh("deploy/kubernetes/engines/ask")
+        for engine in ("vllm-0", "vllm-1"):
+            wait_for_local_transfers(engine)
+
+    def test_an_engine_finds_the_socket_of_a_restarted_node(self) -> None:
+        machine = machine_of(get("pod vllm-0", "engines"))
+        (node,) = (name for name, pod in pods("datanode").items() if machine_of(pod) == machine)
+        machine.kill_container(container(pods()[node])["containerID"])
+        wait_until(f"{node} has restarted", lambda: container(pods()[node])["restartCount"])
+        Admin("cluster").wait_until_whole()
+        wait_for_local_transfers("vllm-0")
+
+    def test_a_killed_engine_starts_again_with_empty_shared_memory(self) -> None:
+        def engine() -> Object:
+            return get("pod vllm-0", "engines")
+
+        sh("kubectl -n engines exec vllm-0 -- touch /dev/shm/left")
+        machine_of(engine()).kill_container(container(engine())["containerID"])
+        wait_until("the engine serves again", lambda: container(engine())["restartCount"] and is_ready(engine()))
+        assert not sh("kubectl -n engines exec vllm-0 -- ls /dev/shm")
+        wait_for_local_transfers("vllm-0")
+
+
+@pytest.mark.skipif(not os.environ["TEST_RELEASED_BINARIES"], reason="needs --released")
+class TestReleasedChart:
+    def test_the_chart_upgrades_a_cluster_of_the_last_release(self) -> None:
+        copy_released_deploy()
+        make_keys, apply_secrets, install = GUIDE.commands("Start a cluster").splitlines()
+        sh(f"{os.environ['TEST_RELEASED_BINARIES']}/{make_keys}\n{apply_secrets}")
+        create_shared_claim("origin")
+        values = f"datanode.memory={NODE_MIB}MiB,datanode.minReadySeconds=1,origin.folderClaim=origin"
+        sh(install.replace("trial=true", values))
+        admin = Admin("cluster")
+        admin.wait_until_whole()
+        admin.run("quarry namespace create saved --class durable")
+        admin.run("quarry put --namespace saved key -", CLIENT, stdin="value")
+
+        copy_deploy(Path.cwd())
+        old = images.RELEASED.split(":")[1]
+        GUIDE.follow("Upgrade", {f"={images.VERSION}": f"={old}", f"={images.NEXT_VERSION}": f"={images.VERSION}"})
+        assert_upgraded_in_order(images.QUARRY)
+        assert admin.run("quarry get --namespace saved key", CLIENT) == "value"
 
 
 class TestOptions:
@@ -166,7 +270,23 @@ class TestOptions:
         )
         sh(f"quarry cluster files --kubernetes\n{apply_secrets}")
         origin = create_shared_claim("origin")
+        (origin / "earlier").touch()
+        sh(f"chgrp 2000 {origin}; chmod g+rwxs {origin}")
+        sh("""
+            openssl req -x509 -noenc -newkey rsa:2048 -subj /CN=s3 -addext subjectAltName=DNS:s3 -keyout key -out crt
+            kubectl -n quarry create secret tls gateway-tls --cert crt --key key
+            kubectl -n quarry create configmap store-ca --from-file ca.crt=crt
+            kubectl create priorityclass storage --value 1000
+        """)
         Path("options.yaml").write_text("""
+            # Like a user that OpenShift assigns, this one is unknown to the image.
+            user: 1000650000
+            # Such listeners also accept IPv4.
+            ipv6: true
+            datanode:
+              priorityClassName: storage
+              extraVolumes: [{ name: ca, configMap: { name: store-ca } }]
+              extraVolumeMounts: [{ name: ca, mountPath: /etc/ca }]
             namespaces: { runs: { origin: "folder://runs" } }
             origin:
               folderClaim: origin
@@ -175,9 +295,19 @@ class TestOptions:
               podLabels: { topology.kubernetes.io/zone: "2" }
             diskTier: { enabled: true, size: 256MiB }
             encryption: { enabled: true }
-            gateway: { enabled: true, replicas: 1 }
+            gateway:
+              enabled: true
+              replicas: 1
+              extraArgs: [--tls-certificate=/etc/tls/tls.crt, --tls-key=/etc/tls/tls.key]
+              extraVolumes: [{ name: tls, secret: { secretName: gateway-tls, defaultMode: 0440 } }]
+              extraVolumeMounts: [{ name: tls, mountPath: /etc/tls }]
         """)
-        sh(f"{install} -f options.yaml")
+        with pytest.raises(CommandError, match=r"set origin\.folderGroup"):
+            sh(f"{install} -f options.yaml")
+        sh(f"{install} -f options.yaml --set origin.folderGroup=2000")
+        assert (origin / "earlier").stat().st_gid == 0
+        assert "CERTIFICATE" in sh("kubectl -n quarry exec quarry-datanode-0 -- cat /etc/ca/ca.crt")
+        assert {pod["spec"]["priority"] for pod in pods("datanode").values()} == {1000}
 
         admin = Admin("cluster")
         admin.wait_until_whole()
@@ -187,7 +317,8 @@ class TestOptions:
         (gateway,) = pods("gateway").values()
         user = ":".join(re.findall(r"AWS_\w+=(\S+)", access))
         signed = f"--aws-sigv4 aws:amz:us-east-1:s3 --user {user} -H 'x-amz-content-sha256: UNSIGNED-PAYLOAD'"
-        curl = f"curl --fail-with-body {signed} http://{gateway['status']['podIP']}:9000/runs/model"
+        https = f"--cacert crt --resolve s3:9000:{gateway['status']['podIP']} https://s3:9000"
+        curl = f"curl --fail-with-body {signed} {https}/runs/model"
         sh(f"{curl} -X PUT --data-binary 'secret weights'")
         assert sh(curl) == "secret weights"
         admin.run('quarry persist -n runs --prefix ""', CLIENT)
@@ -195,6 +326,28 @@ class TestOptions:
         for pod in pods("datanode"):
             search = f"kubectl -n quarry exec {pod} -- grep -rq 'secret weights' /var/lib/quarry /var/cache/quarry"
             assert sh(f"{search} || echo $?") == "1"
+
+
+def machine_of(pod: Object) -> Machine:
+    return Machine(Path(os.environ["TEST_CLUSTER"]), int(pod["spec"]["nodeName"].removeprefix("node-")))
+
+
+def is_observed() -> bool:
+    """The controller records a generation after it has deleted the first pod for it."""
+    roles = get("statefulsets")["items"]
+    return all(role["status"]["observedGeneration"] == role["metadata"]["generation"] for role in roles)
+
+
+def wait_for_local_transfers(engine: str) -> None:
+    """Sends new prompts until the stand-in has moved further bytes on the local path."""
+    curl = f"curl --fail --max-time 60 http://{get(f'pod {engine}', 'engines')['status']['podIP']}:8000"
+
+    def local_bytes_after_a_prompt() -> int:
+        sh(f"{curl} --data @-", json.dumps({"prompt": f"{time.time_ns()} " * 300}))
+        return int(json.loads(sh(curl))["local_bytes"])
+
+    before = json.loads(sh(curl))["local_bytes"]
+    wait_until(f"{engine} takes the local path", lambda: local_bytes_after_a_prompt() > before, seconds=60)
 
 
 def lose_claim(pod: str, admin: Admin) -> None:

@@ -7,15 +7,14 @@ from pathlib import Path
 import pytest
 
 import images
-from commands import REPOSITORY, sh, wait_until
+from commands import sh, wait_until
 from installed import Admin, assert_upgraded_in_order, get, pods, renewed_in_place
 from load import NODE_MIB, Load, repeating
-from manual import GUIDE, REFERENCE, copy_deploy, edit
+from manual import GUIDE, REFERENCE, copy_deploy, copy_released_deploy, edit
 from policies import CLIENT, assert_only_clients_are_admitted
 
 BASE = "deploy/kubernetes/base"
 EXAMPLE = "deploy/kubernetes/overlays/example"
-RELEASED_COMMIT = "0251190b"
 
 
 def shrink() -> None:
@@ -89,7 +88,7 @@ class TestExample:
 class TestReleased:
     def test_the_manifests_upgrade_a_cluster_of_the_last_release(self) -> None:
         quarry = f"{os.environ['TEST_RELEASED_BINARIES']}/quarry"
-        sh(f"rm -r deploy; git -C {REPOSITORY} archive {RELEASED_COMMIT} deploy | tar -x")
+        copy_released_deploy()
         shrink()
         set_tag(images.RELEASED.split(":")[1])
         sh(f"QUARRY={quarry} {EXAMPLE}/init; kubectl apply -k {EXAMPLE}")

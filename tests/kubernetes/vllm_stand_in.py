@@ -13,7 +13,8 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from quarry_store.blocks import BlockClient
 
 BLOCK_TOKENS = 128
-BLOCK_BYTES = 64 * 1024
+# Smaller transfers would not take the local path.
+BLOCK_BYTES = 256 * 1024
 
 
 def connect() -> BlockClient:
@@ -35,7 +36,8 @@ def prefill(tokens: list[str]) -> int:
 
 class Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
-        self.reply({})
+        connection = client.stats().connection
+        self.reply({"local_bytes": connection.local_bytes if connection else 0})
 
     def do_POST(self) -> None:
         tokens = json.loads(self.rfile.read(int(self.headers["Content-Length"])))["prompt"].split()
