@@ -47,7 +47,7 @@ class Publisher:
 
     def _sources(self, model: Model, dtype: Any) -> tuple[str, list[memoryview]]:
         """The description of this rank's slices, and the elements of each in host memory."""
-        slices, buffers, copies = [], [], {}
+        slices, buffers, copies = [], [], dict[object, Any]()
         for name, part in slices_of(model):
             tensor = part.tensor
             stored = dtype if dtype is not None and tensor.is_floating_point() else tensor.dtype

@@ -6,6 +6,7 @@ tokens of a step among its requests.
 
 import ctypes
 from collections.abc import Iterator
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -124,3 +125,14 @@ def copy_blocks(sources: Tensor, targets: Tensor, sizes: Tensor, **_: object) ->
 def _spans(rows: Tensor, starts: Tensor) -> Iterator[tuple[int, int, int]]:
     """The row of each request, and the start and end of its tokens."""
     return zip(rows.tolist(), starts.tolist(), starts[1:].tolist(), strict=False)
+
+
+def mix_experts(out: Tensor, x: Tensor, gate_up: Tensor, down: Tensor, *arguments: Any) -> None:
+    """For experts with SiLU and without biases, whose packing has reversed their last dimension."""
+    _, _, shares, chosen, *_ = arguments
+    gate_up, down = gate_up.flip(-1), down.flip(-1)
+    out.zero_()
+    for expert in chosen.unique():
+        tokens, places = (chosen == expert).nonzero(as_tuple=True)
+        gate, up = (x[tokens] @ gate_up[expert].T).chunk(2, -1)
+        out[tokens] += (torch.nn.functional.silu(gate) * up) @ down[expert].T * shares[tokens, places, None]

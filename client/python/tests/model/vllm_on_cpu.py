@@ -45,6 +45,9 @@ def replace_kernels() -> None:
     _cpu_ops.gather_block_table_cpu = kernels.gather_block_tables
     _cpu_ops.compute_slot_mapping_cpu = kernels.fill_slots
     _cpu_ops.gumbel_sample_cpu = lambda logits, *_: logits.argmax(-1)
+    # Like the real kernel, this changes the experts' layout, which an update must do again.
+    _cpu_ops.cpu_prepack_moe_weight = lambda weight, _: weight.flip(-1)
+    _cpu_ops.cpu_fused_moe = kernels.mix_experts
     _custom_ops.swap_blocks_batch = kernels.copy_blocks
 
 

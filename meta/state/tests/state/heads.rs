@@ -12,7 +12,7 @@ use quarry_wire::{
 };
 
 /// Returns the head's revision afterwards.
-fn swap(
+pub(crate) fn swap(
     bench: &mut Bench,
     namespace: NamespaceId,
     name: &str,
@@ -57,13 +57,4 @@ fn the_heads_of_a_namespace_are_limited_and_end_with_it() {
     bench.apply(DirectoryCommand::Namespace(delete));
     assert_eq!(bench.directory.heads(models).count(), 0);
     assert_eq!(swap(&mut bench, models, "m", 0, "a"), Err(HeadRefusal::UnknownNamespace));
-}
-
-#[test]
-fn a_directory_of_version_12_takes_no_head() {
-    let mut directory = Directory::new();
-    directory.apply(LogTime(0), DirectoryCommand::EnableVersion12);
-    let mut bench = Bench::on(directory, 1);
-    let models = bench.create(1, "models").unwrap();
-    assert_eq!(swap(&mut bench, models, "m", 0, "a"), Err(HeadRefusal::OldVersion));
 }

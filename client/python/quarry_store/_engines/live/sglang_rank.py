@@ -24,9 +24,9 @@ class Rank:
 
     def start(self) -> Iterator[tuple[str, Any]]:
         """The tensors of the current version, in place of those in the model's folder."""
-        from sglang.srt.distributed import get_world_group
+        from sglang.srt.runtime_context import get_parallel
 
-        with self._source.hold_current(get_world_group().cpu_group, START_SECONDS) as held:
+        with self._source.hold_current(get_parallel().world_group.cpu_group, START_SECONDS) as held:
             yield from stream(held)
             self._record(held.id)
 

@@ -110,7 +110,7 @@ class Rank:
     def _copy(self, model: Any) -> set[str] | None:
         """Returns the names of the parameters that it has written, if the model reports them."""
         slices = self._stage.slices
-        loaded, unplanned = set(), []
+        loaded, unplanned = set[str](), []
         for name, info in self._stage.tensors.items():
             parts = self._plan.get_dest(name) if self._plan else None
             if parts is None:

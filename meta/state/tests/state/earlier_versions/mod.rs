@@ -1,6 +1,7 @@
 //! The only tests below the newest state version. Stored logs and snapshots must open, and the baseline serves until
 //! `finish-upgrade`.
 
+mod heads;
 mod replay;
 mod snapshots;
 
