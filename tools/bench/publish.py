@@ -196,7 +196,8 @@ def over_versions() -> None:
     for version in range(1, VERSIONS + 1):
         host.run(publish, TINY)
         host.run(read, TINY)
-        time.sleep(0.25)
+        # The run must outlast the two minutes for which the meta nodes keep the outcomes of commits.
+        time.sleep(1.5)
         if version % (VERSIONS // 10) == 0:
             report(
                 case="level",

@@ -25,7 +25,7 @@ _FLUSH_SECONDS_MAX = 60.0
 
 with SGLANG.importing(_LOAD, _HANDLERS, _CALL, _FRONT_END):
     from sglang.srt.distributed.communication_op import control_request_all_gather_object
-    from sglang.srt.managers.io_struct import RpcReqInput, RpcReqOutput
+    from sglang.srt.managers.io_struct import RpcReqInput, RpcReqOutput, UpdateWeightVersionReqInput
     from sglang.srt.plugins.hook_registry import HookRegistry, HookType
     from sglang.srt.runtime_context import get_parallel, get_serving
 
@@ -67,7 +67,8 @@ def _follow_while_serving(source: Source, manager: Any) -> None:
         loaded = set(await engine.on_ranks("quarry_version"))
         # Data-parallel replicas choose by themselves, and some load formats bypass the hook.
         version = (loaded.pop() or None) if len(loaded) == 1 else None
-        manager._update_weight_version_if_provided(version)
+        if version is not None:
+            await manager.update_weight_version(UpdateWeightVersionReqInput(new_version=version))
         follower = Follower(source, engine, version)
         await follower.start(get_serving().port)
         try:
@@ -103,7 +104,7 @@ class _Engine:
     async def apply(self, version: str) -> None:
         if failure := max(await self.on_ranks("quarry_apply", version)):
             raise RuntimeError(failure)
-        self._manager._update_weight_version_if_provided(version)
+        await self._manager.update_weight_version(UpdateWeightVersionReqInput(new_version=version))
 
     async def resume(self) -> None:
         await self._manager.model_update_lock.release_writer()

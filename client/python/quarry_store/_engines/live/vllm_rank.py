@@ -23,6 +23,7 @@ with VLLM.importing():
     from vllm import envs
     from vllm.distributed import get_world_group
     from vllm.distributed.weight_transfer.base import ParamMeta
+    from vllm.model_executor.layers.fused_moe.oracle.unquantized import UnquantizedMoeBackend
     from vllm.model_executor.model_loader.base_loader import get_bound_model_loader
     from vllm.model_executor.model_loader.reload import check_plannable, finish_reload, plan_loads, start_reload
     from vllm.model_executor.model_loader.reload.direct import direct_reload_enabled, mark_loaded
@@ -97,6 +98,7 @@ class Rank:
     def _load(self, model: Any, version: str, unstaged: HeldVersion | None) -> None:
         self.version = None
         start_reload(model)
+        _forget_packing_kernels(model)
         tensors = unstaged.tensors if unstaged else self._stage.tensors
         if tensors != self._planned:
             self._plan, self._planned = None, {}
@@ -154,6 +156,15 @@ def _plan(model: Any, tensors: dict[str, TensorInfo]) -> Any:
     except RuntimeError as error:
         logger.info("Quarry: every rank reads whole tensors, because vLLM cannot plan its slices: %s", error)
         return None
+
+
+def _forget_packing_kernels(model: Any) -> None:
+    """These backends pack unquantized experts only when their kernel is built, and would misread reloaded ones."""
+    packing = UnquantizedMoeBackend.CPU, UnquantizedMoeBackend.XPU
+    for module in model.modules():
+        method = getattr(module, "quant_method", None)
+        if method is not None and getattr(method, "unquantized_backend", None) in packing:
+            method.moe_kernel = None
 
 
 def _check(config: Any, settings: Settings) -> None:
