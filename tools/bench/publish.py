@@ -81,7 +81,7 @@ def raw_values(count: int) -> list[tuple[str, bytearray]]:
 
 
 def put_raw(count: int) -> None:
-    client().namespace(NAMESPACE).put_many(raw_values(count))
+    client().namespace(NAMESPACE).put_many(raw_values(count), replace=True)
 
 
 def get_raw(count: int) -> None:
