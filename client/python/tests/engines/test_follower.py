@@ -2,16 +2,19 @@
 
 import asyncio
 import os
+import re
 import signal
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
+from types import SimpleNamespace
 
 import pytest
 import torch
 
 import quarry_store
-from quarry_store import LocalCluster, LostError, Weights
+from quarry_store import LocalCluster, LostError, TensorInfo, Weights
+from quarry_store._engines.live.fit import check_fit
 from quarry_store._engines.live.follower import Follower
 from quarry_store._engines.live.source import Source
 from quarry_store._engines.live.stage import Needs, Stage
@@ -123,3 +126,21 @@ def test_a_lost_version_leaves_the_server_alone_and_is_reported_to_the_trainer(o
             eventually(lambda: "is lost" in policy.servers()[0].error)
             publish(policy, 2)
             assert engine.answers == [{0}, {2}]
+
+
+def test_only_a_version_with_the_served_names_and_shapes_fits() -> None:
+    def tensors(*names: str, rows: int = 4, dtype: torch.dtype = torch.float32) -> dict[str, TensorInfo]:
+        return dict.fromkeys(names, TensorInfo(dtype, (rows,)))
+
+    tied, untied = (SimpleNamespace(tie_word_embeddings=it, num_hidden_layers=2) for it in (True, False))
+    used = "model.norm.weight", "model.layers.1.w"
+    files = tensors(*used, "lm_head.weight", "model.layers.2.w", "mtp.fc.weight", "model.layers.0.rotary_emb.inv_freq")
+    check_fit(tied, files, tensors(*used, dtype=torch.bfloat16))
+    for config, offered, cause in [
+        (untied, tensors(*used), "lm_head.weight is absent, not (4,)"),
+        (tied, tensors(used[0]), "model.layers.1.w is absent, not (4,)"),
+        (tied, tensors(*used, "value_head.weight"), "value_head.weight is (4,), not absent"),
+        (tied, tensors(*used, rows=8), "model.layers.1.w is (8,), not (4,)"),
+    ]:
+        with pytest.raises(ValueError, match=re.escape(cause)):
+            check_fit(config, files, offered)

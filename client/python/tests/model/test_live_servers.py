@@ -124,7 +124,7 @@ def test_vllm_servers_of_one_and_two_ranks_follow_and_share_the_kv_of_each_versi
             assert ask(stock, tokens).distance(cold) == 0
 
 
-def test_requests_neither_fail_nor_mix_versions_even_if_preempted_and_a_wrong_version_is_undone(tmp_path: Path) -> None:
+def test_requests_neither_fail_nor_mix_versions_even_if_preempted_and_wrong_ones_are_refused(tmp_path: Path) -> None:
     # Six answers do not fit into this cache together.
     flags = ["--num-gpu-blocks-override", "16", "--max-model-len", "256"]
     with trainer(tmp_path, "dense") as rig, rig.vllm(*flags) as server, ThreadPoolExecutor(6) as threads:
@@ -148,8 +148,10 @@ def test_requests_neither_fail_nor_mix_versions_even_if_preempted_and_a_wrong_ve
         assert re.search(r"vllm:num_preemptions_total\S* [1-9]", server.request("GET", "/metrics").decode())
 
         good = rig.policy.versions()[-1]
-        rig.policy.publish({"model.norm.weight": torch.zeros(128)}, step=5)
-        eventually(lambda: [it for it in rig.policy.servers() if it.version == good.id and "does not load" in it.error])
+        # The second one retires the served version, to which the server could then not go back.
+        for step in 5, 6:
+            wrong = rig.policy.publish({"model.norm.weight": torch.zeros(128)}, step=step)
+        eventually(lambda: [it for it in rig.policy.servers() if it.version == good.id and wrong.id in it.error])
         assert is_from(checkpoints[-1], answers[0][0], ask(server, answers[0][0]))
 
 

@@ -132,5 +132,5 @@ class Follower:
         began = time.monotonic()
         while set(states := await self._engine.stage(version)) != {STAGED}:
             if failures := set(states) - {FETCHING, STAGED}:
-                raise RuntimeError(f"version {version} cannot be fetched: {min(failures)}")
+                raise RuntimeError(f"version {version} is not staged: {min(failures)}")
             await asyncio.sleep(min(_POLL_SECONDS_MIN + (time.monotonic() - began) / 20, _POLL_SECONDS_MAX))

@@ -22,11 +22,12 @@ class Rank:
         self.version: str | None = None
         """The version that the model has, unless a copy has failed or another update has followed."""
 
-    def start(self) -> Iterator[tuple[str, Any]]:
+    def start(self, config: Any) -> Iterator[tuple[str, Any]]:
         """The tensors of the current version, in place of those in the model's folder."""
         from sglang.srt.runtime_context import get_parallel
 
         with self._source.hold_current(get_parallel().world_group.cpu_group, START_SECONDS) as held:
+            self._stage.expect(config, held)
             yield from stream(held)
             self._record(held.id)
 

@@ -35,7 +35,9 @@ def install(url: str) -> None:
     rank = Rank.current = Rank(source)
 
     def load(original: Callable[..., Any], loader: Any, model_config: Any, model: Any) -> Any:
-        return original(loader, model_config, model) if model_config.is_draft_model else rank.start()
+        return (
+            original(loader, model_config, model) if model_config.is_draft_model else rank.start(model_config.hf_config)
+        )
 
     def call(original: Callable[..., Any], scheduler: Any, request: Any) -> Any:
         if not request.method.startswith("quarry_"):

@@ -11,6 +11,7 @@ from ..._weights.handle import HeldVersion
 from ..._weights.slices import Slice, TensorInfo
 from ..._weights.tensors import on_host
 from ..background import in_background
+from .fit import check_fit
 from .source import Source, logger
 
 Box: TypeAlias = tuple[tuple[int, int], ...]
@@ -50,9 +51,14 @@ class Stage:
     def __init__(self, source: Source, needs: Needs, *, reuses_memory: bool) -> None:
         self._source, self._needs, self._reuses_memory = source, needs, reuses_memory
         self._job: tuple[str, Future[None]] | None = None
+        self._first: tuple[Any, dict[str, TensorInfo]] | None = None
         self.tensors: dict[str, TensorInfo] = {}
         """All tensors of the staged version."""
         self.slices: dict[tuple[str, Box], Any] = {}
+
+    def expect(self, config: Any, first: HeldVersion) -> None:
+        """From now on, stages only versions that fit the one with which the model has started."""
+        self._first = config, first.tensors
 
     def advance(self, version: str) -> str:
         """Starts to fetch a version, and never waits. Returns `FETCHING`, `STAGED`, or why the fetch has failed."""
@@ -80,6 +86,8 @@ class Stage:
 
     def _open_and_fetch(self, version: str) -> None:
         with self._source.weights.open(version) as held:
+            if self._first is not None:
+                check_fit(*self._first, held.tensors)
             self._fetch(held)
 
     def _fetch(self, version: HeldVersion) -> None:

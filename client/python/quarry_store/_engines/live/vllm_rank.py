@@ -83,7 +83,9 @@ class Rank:
             self._applying = None
 
     def _hold_current(self) -> HeldVersion:
-        return self._source.hold_current(get_world_group().cpu_group, self._settings.start_timeout)
+        held = self._source.hold_current(get_world_group().cpu_group, self._settings.start_timeout)
+        self._stage.expect(self._config.hf_config, held)
+        return held
 
     def _needs(self, tensors: dict[str, TensorInfo]) -> dict[str, Sequence[Box]]:
         if self._plan is None or tensors != self._planned:
