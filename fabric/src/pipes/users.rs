@@ -1,6 +1,6 @@
 //! Which processes may use the local path, by the credentials that the kernel reports for their socket.
 
-use rustix::{net::sockopt::socket_peercred, process::geteuid};
+use rustix::process::geteuid;
 use std::{
     ffi::CString,
     io,
@@ -40,12 +40,24 @@ impl UserGroup {
 
 /// Whether the peer of `socket` runs as this process's user, or in `group`.
 pub(super) fn is_trusted(socket: BorrowedFd<'_>, group: Option<UserGroup>) -> io::Result<bool> {
-    let peer = socket_peercred(socket)?;
+    let peer = credentials(socket)?;
     match group {
-        _ if peer.uid == geteuid() => Ok(true),
-        Some(UserGroup(group)) => Ok(peer.gid.as_raw() == group || supplementary_groups(socket)?.contains(&group)),
+        _ if peer.uid == geteuid().as_raw() => Ok(true),
+        Some(UserGroup(group)) => Ok(peer.gid == group || supplementary_groups(socket)?.contains(&group)),
         None => Ok(false),
     }
+}
+
+/// A peer in another container has the process ID 0, which rustix's `socket_peercred` cannot represent.
+fn credentials(socket: BorrowedFd<'_>) -> io::Result<libc::ucred> {
+    let mut peer = libc::ucred { pid: 0, uid: libc::uid_t::MAX, gid: libc::gid_t::MAX };
+    let mut bytes = libc::socklen_t::try_from(size_of_val(&peer)).expect("credentials have 12 bytes");
+    let into = (&raw mut peer).cast();
+    // SAFETY: the kernel writes at most `bytes` to `peer`, and then their number to `bytes`.
+    if unsafe { libc::getsockopt(socket.as_raw_fd(), libc::SOL_SOCKET, libc::SO_PEERCRED, into, &raw mut bytes) } < 0 {
+        return Err(io::Error::last_os_error());
+    }
+    Ok(peer)
 }
 
 fn supplementary_groups(socket: BorrowedFd<'_>) -> io::Result<Vec<libc::gid_t>> {
