@@ -5,7 +5,10 @@ use crate::{
     cli::WeightsCommand,
     commands::{
         objects::{location::Location, printable},
-        values::{DeadlineScope, close, connect},
+        values::{
+            DeadlineScope, close, connect,
+            interrupt::{end, interruption},
+        },
     },
 };
 use quarry_client::{
@@ -22,6 +25,7 @@ use serde_json::{Value, json};
 use std::{
     collections::BTreeMap,
     path::Path,
+    sync::Arc,
     time::{Duration, UNIX_EPOCH},
 };
 
@@ -75,8 +79,16 @@ async fn import(weights: &Weights, source: &Path, step: Option<u64>, rewind: Rew
         Some(step) => step,
         None => weights.versions().await?.last().map_or(0, |current| current.id.step().saturating_add(1)),
     };
+    let mut interrupted = interruption(&Arc::default()).map_err(Failure::error)?;
     let attempt = weights.begin(step, rewind).await?;
-    let published = write(weights, attempt, &layout, groups, &stored).await;
+    let published = tokio::select! {
+        published = write(weights, attempt, &layout, groups, &stored) => published,
+        Some(signal) = interrupted.recv() => {
+            drop(weights.abort(attempt).await);
+            end(signal);
+            Err(Failure::error("interrupted"))
+        }
+    };
     if published.is_err() {
         // The next publish cleans up if this fails too.
         drop(weights.abort(attempt).await);
