@@ -113,7 +113,7 @@ def test_a_missing_rival_gives_no_verdict() -> None:
 def test_the_readme_compares_the_local_path_with_the_faster_local_mode() -> None:
     times = {"quarry": 1000, "quarry-local": 3000, "mooncake-daemon": 4000, "mooncake-segment": 2000}
     text = summary.headlines({f"prefix/{store}/hit/48x2MiB": micros for store, micros in times.items()})
-    assert "**behind** on loading 96 MiB from the same host (3.00 ms; Mooncake's segment 2.00 ms)" in text
+    assert "| loading a long prompt, same host | 3.00 ms | Mooncake's segment: 2.00 ms | 1.5x slower |" in text
 
 
 def test_the_readme_counts_the_losses_of_all_interfaces() -> None:
@@ -134,13 +134,13 @@ def test_a_figure_must_take_the_path_that_it_names(
         path.check(Stats({}, 0, 2 * MIB, 0, 0, 0, 0, local_bytes=local_bytes), call_bytes)
 
 
-def test_the_readme_names_each_loss_on_the_links() -> None:
-    text = summary.headlines({"links/quarry/grow/joined/of_ideal": 0.83, "links/mooncake/grow/joined/of_ideal": 0.91})
+def test_the_summary_names_each_loss_on_the_links() -> None:
+    text = summary.overview({"links/quarry/grow/joined/of_ideal": 0.83, "links/mooncake/grow/joined/of_ideal": 0.91})
     assert "behind in 1: when four put after a join (0.83 of their rate against 0.91)" in text
 
 
-def test_the_readme_says_how_often_the_cpu_limited_mooncake() -> None:
-    text = summary.headlines({"links/mooncake/grow/joined/cpu_idle": 0.01})
+def test_the_summary_says_how_often_the_cpu_limited_mooncake() -> None:
+    text = summary.overview({"links/mooncake/grow/joined/cpu_idle": 0.01})
     assert text.endswith("In 1 of the cases, Mooncake used up the CPU.")
 
 

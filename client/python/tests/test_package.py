@@ -30,7 +30,7 @@ def test_the_readme_saves_and_resumes_a_model(own_cluster: LocalCluster, monkeyp
 
 def test_the_readme_connects_vllm_as_the_guide_does() -> None:
     def command(page: str) -> tuple[list[str], object]:
-        [block] = [it for it in code_blocks(page, "sh") if "vllm serve" in it]
+        [block] = [it for it in code_blocks(page, "sh") if "QuarryConnector" in it]
         *words, config = shlex.split(block[block.index("vllm serve") :])
         return words, json.loads(config)
 

@@ -1,5 +1,6 @@
 """Where Quarry is ahead and where it is behind. Each verdict follows from the figures, against the best rival."""
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -34,6 +35,8 @@ class Comparison:
     ours: str
     rival: str
     theirs: str
+    ratio: float
+    """The larger figure over the smaller one."""
 
 
 def compare(label: str, unit: Unit, values: dict[str, float | None]) -> list[Comparison]:
@@ -44,7 +47,8 @@ def compare(label: str, unit: Unit, values: dict[str, float | None]) -> list[Com
     ours = rivals.pop(next(iter(rivals)))
     theirs, rival = (max if unit.is_more_better else min)((value, store) for store, value in rivals.items())
     our_text, their_text = (number(it, unit.scale) + unit.suffix for it in (ours, theirs))
-    return [Comparison(label, _verdict(ours, theirs, unit), our_text, NAMES[rival], their_text)]
+    ratio = max(ours, theirs) / min(ours, theirs) if ours and theirs else math.inf
+    return [Comparison(label, _verdict(ours, theirs, unit), our_text, NAMES[rival], their_text, ratio)]
 
 
 def _verdict(ours: float, theirs: float, unit: Unit) -> str:
@@ -64,12 +68,11 @@ def overview(figures: Figures) -> str:
 
 def headlines(figures: Figures) -> str:
     """The summary of the README."""
-    lines = []
-    for verdict in VERDICTS:
-        own = [it for it in _calls(figures) + _same_host(figures) if it.verdict == verdict]
-        if cases := [f"{it.label} ({it.ours}; {it.rival} {it.theirs})" for it in own]:
-            lines.append(f"- Quarry is **{verdict}** on {_listed(cases)}.")
-    return "\n".join([*lines, "", _breadth(figures), "", _links(figures)])
+    rows = []
+    for it in _calls(figures) + _same_host(figures):
+        result = {"ahead": f"**{it.ratio:.1f}x faster**", "level": "level", "behind": f"{it.ratio:.1f}x slower"}
+        rows.append([it.label, it.ours, f"{it.rival}: {it.theirs}", result[it.verdict]])
+    return "\n\n".join([markdown([["task", "Quarry", "fastest rival", "Quarry is"], *rows]), _breadth(figures)])
 
 
 def _serving(figures: Figures) -> list[Comparison]:
@@ -88,11 +91,11 @@ def _serving(figures: Figures) -> list[Comparison]:
 
 def _calls(figures: Figures) -> list[Comparison]:
     times = {
-        "finding and loading a prompt of 96 MiB": _by_store(figures, "prefix/{}/hit/48x2MiB"),
-        "finding and loading 1 MiB": _by_store(figures, "prefix/{}/hit/4x256KiB"),
-        "a lookup alone": _by_store(figures, "prefix/{}/lookup/4x256KiB"),
-        "storing 96 MiB": _by_store(figures, "prefix/{}/store/48x2MiB"),
-        "storing 1 MiB": _by_store(figures, "prefix/{}/store/4x256KiB"),
+        "loading a long prompt (96 MiB)": _by_store(figures, "prefix/{}/hit/48x2MiB"),
+        "loading a short prompt (1 MiB)": _by_store(figures, "prefix/{}/hit/4x256KiB"),
+        "looking up a prompt": _by_store(figures, "prefix/{}/lookup/4x256KiB"),
+        "storing a long prompt": _by_store(figures, "prefix/{}/store/48x2MiB"),
+        "storing a short prompt": _by_store(figures, "prefix/{}/store/4x256KiB"),
         "one get of 4 KiB": {store: call_us(figures, store, "get", 4, 1) for store in CACHES},
         "one put of 4 KiB": {store: call_us(figures, store, "put", 4, 1) for store in CACHES},
     }
@@ -100,7 +103,7 @@ def _calls(figures: Figures) -> list[Comparison]:
 
 
 def _same_host(figures: Figures) -> list[Comparison]:
-    cases = {"loading 96 MiB from the same host": "hit/48x2MiB", "storing 96 MiB on the same host": "store/48x2MiB"}
+    cases = {"loading a long prompt, same host": "hit/48x2MiB", "storing a long prompt, same host": "store/48x2MiB"}
     times = {label: _by_store(figures, f"prefix/{{}}/{case}", SAME_HOST) for label, case in cases.items()}
     return [it for label, values in times.items() for it in compare(label, MICROS_AS_MS, values)]
 
