@@ -1,12 +1,20 @@
 //! Decides how many bytes of pages the writers of one line may have in flight. No I/O; `page_queue` has the lines.
 //!
-//! A slot is *unsettled* from its grant until its commit or its slab's seal. A node's *allowance* is a small floor plus
-//! what the node stores in [`QUEUE_MS`]. A granted page is then stored within a few seconds under any load, far
-//! below the timers that would discard it. Each shard measures only its own pages, so the shards' allowances add up
-//! without coordination. The namespaces that write at the same time divide the floor.
+//! A node's *allowance* is a small floor plus what the node stores in [`QUEUE_MS`]. A granted page is then stored
+//! within seconds under any load, far below the timers that would discard it. Each shard measures only its own pages,
+//! so the shards' allowances add up without coordination. The namespaces that write at the same time divide the floor.
 //!
-//! A dead writer's slots never settle. After a pause without progress, one page therefore passes as a *probe*. A slab
-//! that a much later one has overtaken stops counting.
+//! | term | meaning |
+//! | --- | --- |
+//! | *unsettled* slot | in flight: granted, and neither committed nor sealed |
+//! | [`Allotment`] | slots reserved for a request while its grant is planned, before their holders are known |
+//! | *room* | the allowance of a request's nodes, less their unsettled slots and all allotments |
+//! | *scarce* | other writers wait, or the allotment takes more than half of the room |
+//! | *probe* | a request that passes without room, after a pause without progress |
+//! | *overtaken* slab | still unsettled, although a much later slab has stored a page |
+//! | to *write off* | to stop counting a slab that is overtaken or expired |
+//!
+//! A dead writer's slots never settle, and would block the line. A probe then overtakes them, and they are written off.
 
 use quarry_wire::{
     ids::{GrantId, NodeId, SlotIndex, WriterId},
@@ -58,6 +66,11 @@ impl PageRequest {
     pub(crate) fn bytes(&self, slots: u32) -> u64 {
         u64::from(slots).saturating_mul(self.slot_bytes * self.copies)
     }
+
+    /// The number of whole slots that fit into `bytes` on all holders.
+    fn slots_in(&self, bytes: u64) -> u32 {
+        u32::try_from(bytes / self.bytes(1).max(1)).unwrap_or(u32::MAX)
+    }
 }
 
 /// The least and the most that one shard allows on one node.
@@ -73,6 +86,13 @@ impl NodeBounds {
         let shards = u64::from(shards);
         let floor = (FLOOR_BYTES / shards).max(SHARD_FLOOR_BYTES_MIN);
         Self { floor, ceiling: (capacity / MEMORY_PARTS / shards).max(free / 2).max(floor) }
+    }
+
+    /// The allowance on a node that stores `bytes_per_second`, for one of the `namespaces` that write to it.
+    fn allowance(self, bytes_per_second: u64, namespaces: usize) -> u64 {
+        let namespaces = namespaces.max(1) as u64;
+        let earned = bytes_per_second * QUEUE_MS / 1000;
+        (self.floor / namespaces + earned).min(self.ceiling / namespaces)
     }
 }
 
@@ -97,6 +117,47 @@ pub(crate) struct Allotment {
     pub(crate) is_scarce: bool,
     /// The nodes that have used up their allowance. The slab should go to others.
     pub(crate) busy: BTreeSet<NodeId>,
+}
+
+/// The allowance of a request's nodes, in bytes on all holders.
+struct Budget {
+    allowed: u64,
+    /// Unsettled or allotted.
+    used: u64,
+    /// The nodes that have used up their own allowance.
+    busy: BTreeSet<NodeId>,
+}
+
+impl Budget {
+    /// The bytes that the request may add. It must wait if there are none.
+    fn room(&self, company: Company) -> u64 {
+        let unused = self.allowed.saturating_sub(self.used);
+        if company.is_held {
+            0
+        } else if company.is_newcomer {
+            // One byte is enough to pass, and every allotment has at least one slot.
+            unused.max(1)
+        } else {
+            unused
+        }
+    }
+
+    /// Sizes the allotment of a request that may pass.
+    fn into_allotment(self, request: &PageRequest, company: Company) -> Allotment {
+        let room = self.room(company);
+        let others_wait = company.others > 0;
+
+        // Waiting writers share the allowance, because the link of one may be slower than the nodes.
+        let fair_share = self.allowed / (company.others as u64 + 1);
+        let for_waiting_pages = request.needed.min(request.slots_in(room.min(fair_share)));
+        // Slots for later pages may stay unused, so they take only half of the room, and only if no writer waits.
+        let with_later_pages = if others_wait { 0 } else { request.slots_in(room / 2) };
+        // A small slab would not have waited at all.
+        let slots_min = request.slots_in(SMALL_SLAB_BYTES * request.copies).max(1);
+
+        let slots = for_waiting_pages.max(with_later_pages).max(slots_min).min(request.slots);
+        Allotment { slots, is_scarce: others_wait || request.bytes(slots) > room / 2, busy: self.busy }
+    }
 }
 
 /// A slab of pages.
@@ -173,43 +234,45 @@ impl Allowance {
         request: &PageRequest,
         company: Company,
     ) -> Result<Allotment, Instant> {
-        let Company { others, namespaces, is_held, is_newcomer } = company;
-        let parts = namespaces.max(1) as u64;
+        let budget = self.budget(now, request, company.namespaces);
+        // Without nodes the request passes, so that the planner names the cause.
+        let always_passes = request.is_small() || request.nodes.is_empty();
+        if !always_passes {
+            self.admit(now, budget.room(company))?;
+        }
+        let allotment = budget.into_allotment(request, company);
+        self.allotments += 1;
+        self.allotted_bytes += request.bytes(allotment.slots);
+        Ok(allotment)
+    }
 
-        // The nodes count together. Waiting for a certain node would be wrong, because zones decide the holders too.
-        let mut allowed = 0;
-        let mut used = self.allotted_bytes;
-        let mut busy = BTreeSet::new();
+    /// Adds up the request's nodes. Waiting for a certain node would be wrong, because zones decide the holders too.
+    fn budget(&mut self, now: Instant, request: &PageRequest, namespaces: usize) -> Budget {
+        let mut budget = Budget { allowed: 0, used: self.allotted_bytes, busy: BTreeSet::new() };
         for (node, bounds) in &request.nodes {
             let load = self.nodes.entry(*node).or_default();
-            let earned = load.stored.per_second(now) * QUEUE_MS / 1000;
-            let allowance = (bounds.floor / parts + earned).min(bounds.ceiling / parts);
-            allowed += allowance;
-            used += load.unsettled_bytes;
+            let allowance = bounds.allowance(load.stored.per_second(now), namespaces);
+            budget.allowed += allowance;
+            budget.used += load.unsettled_bytes;
             if load.unsettled_bytes >= allowance {
-                busy.insert(*node);
+                budget.busy.insert(*node);
             }
         }
-        let room = if is_held { 0 } else { allowed.saturating_sub(used).max(is_newcomer.into()) };
+        budget
+    }
 
-        // Without nodes the request passes, so that the planner names the cause.
-        if !request.is_small() && !request.nodes.is_empty() {
-            match self.probe_at {
-                Some(at) if room == 0 && now < at => return Err(at),
-                Some(_) if room == 0 => self.schedule_probe(now, (2 * self.probe_pause).min(GRANT_TTL_MAX)),
-                _ => self.schedule_probe(now, self.first_probe_pause()),
-            }
-        }
-
-        // Waiting writers share the allowance, because the link of one may be slower than the nodes. Slots for later
-        // pages may stay unused, so they take only half of the room, and only if no writer waits.
-        let fitting = |bytes: u64| u32::try_from(bytes / request.bytes(1).max(1)).unwrap_or(u32::MAX);
-        let needed = request.needed.min(fitting(room.min(allowed / (others as u64 + 1))));
-        let ahead = if others == 0 { fitting(room / 2) } else { 0 };
-        let slots = needed.max(ahead).max(fitting(SMALL_SLAB_BYTES * request.copies)).max(1).min(request.slots);
-        self.allotments += 1;
-        self.allotted_bytes += request.bytes(slots);
-        Ok(Allotment { slots, is_scarce: others > 0 || request.bytes(slots) > room / 2, busy })
+    /// Lets a request pass if it has room, or else as a probe. Each probe doubles the pause before the next one.
+    ///
+    /// # Errors
+    /// The time of the next probe, if the request must wait.
+    fn admit(&mut self, now: Instant, room: u64) -> Result<(), Instant> {
+        let pause = match self.probe_at {
+            Some(at) if room == 0 && now < at => return Err(at),
+            Some(_) if room == 0 => (2 * self.probe_pause).min(GRANT_TTL_MAX),
+            _ => self.first_probe_pause(),
+        };
+        self.schedule_probe(now, pause);
+        Ok(())
     }
 
     /// Ends an allotment of `bytes`, whether it has led to a grant or not.
@@ -314,7 +377,12 @@ impl Allowance {
         let age = age * OVERTAKEN_FACTOR;
         self.write_off(now, OVERTAKEN_AGE_MIN.max(age), |slab| {
             let scale = slab.granted.slot_bytes as f64 / slot_bytes as f64;
-            scale <= 1.0 || slot_bytes > SMALL_SLAB_BYTES && now - slab.granted_at >= age.mul_f64(scale)
+            if scale <= 1.0 {
+                return true;
+            }
+            // The slab has larger slots, so it gets more time in proportion.
+            let is_small_page = slot_bytes <= SMALL_SLAB_BYTES;
+            !is_small_page && now - slab.granted_at >= age.mul_f64(scale)
         });
     }
 

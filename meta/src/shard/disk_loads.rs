@@ -22,7 +22,7 @@ const BATCH_KEYS_MAX: usize = 512;
 
 /// The rank of a load, by how much time its latest caller has left. A smaller value is more urgent.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum Caller {
+pub(crate) enum Rank {
     /// More than half of its wait is left.
     Early,
     /// It still waits, but half of its wait is over.
@@ -33,7 +33,7 @@ pub(crate) enum Caller {
 
 /// Keys whose loads have not started.
 pub(crate) struct Batch {
-    pub(crate) caller: Caller,
+    pub(crate) rank: Rank,
     pub(crate) namespace: NamespaceId,
     pub(crate) keys: Vec<Key>,
 }
@@ -54,7 +54,7 @@ struct State {
 
 struct Pending {
     arrival: u64,
-    /// When the last caller becomes [`Caller::Late`].
+    /// When the last caller becomes [`Rank::Late`].
     late_at: Instant,
     /// When the last caller stops waiting.
     gone_at: Instant,
@@ -62,13 +62,13 @@ struct Pending {
 }
 
 impl Pending {
-    fn caller(&self, now: Instant) -> Caller {
+    fn rank(&self, now: Instant) -> Rank {
         if now < self.late_at {
-            Caller::Early
+            Rank::Early
         } else if now < self.gone_at {
-            Caller::Late
+            Rank::Late
         } else {
-            Caller::Gone
+            Rank::Gone
         }
     }
 }
@@ -86,7 +86,7 @@ impl DiskLoads {
         let State { pending, arrivals } = &mut *self.state.lock();
         if !pending.has_room_for(keys.len()) {
             // A full queue makes room by shedding the loads whose callers are late or gone.
-            pending.finish_if(|load| !load.is_started && load.caller(now) != Caller::Early);
+            pending.finish_if(|load| !load.is_started && load.rank(now) != Rank::Early);
         }
         let late_at = now + wait / 2;
         let gone_at = now + wait;
@@ -116,13 +116,13 @@ impl DiskLoads {
         let pending = &mut self.state.lock().pending;
         pending.retain(|load| load.is_started || now < load.gone_at + WANTED_FOR);
         let mut waiting = Vec::from_iter(pending.iter().filter(|(_, load)| !load.is_started));
-        waiting.sort_by_cached_key(|(_, load)| (load.caller(now), load.arrival));
+        waiting.sort_by_cached_key(|(_, load)| (load.rank(now), load.arrival));
         let mut batches: Vec<Batch> = Vec::new();
         for (&(namespace, ref key), load) in waiting {
-            let caller = load.caller(now);
-            match batches.iter_mut().rfind(|batch| batch.caller == caller && batch.namespace == namespace) {
+            let rank = load.rank(now);
+            match batches.iter_mut().rfind(|batch| batch.rank == rank && batch.namespace == namespace) {
                 Some(batch) if batch.keys.len() < BATCH_KEYS_MAX => batch.keys.push(key.clone()),
-                _ => batches.push(Batch { caller, namespace, keys: vec![key.clone()] }),
+                _ => batches.push(Batch { rank, namespace, keys: vec![key.clone()] }),
             }
         }
         batches
@@ -142,10 +142,10 @@ impl DiskLoads {
         gone_at
     }
 
-    /// Sheds the loads of `keys`, which were ranked as `caller`. A key stays if a new request has made it more urgent.
-    pub(crate) fn shed(&self, namespace: NamespaceId, mut keys: Vec<Key>, caller: Caller, now: Instant) {
+    /// Sheds the loads of `keys`, which had this `rank`. A key stays if a new request has made it more urgent.
+    pub(crate) fn shed(&self, namespace: NamespaceId, mut keys: Vec<Key>, rank: Rank, now: Instant) {
         let state = self.state.lock();
-        keys.retain(|key| state.pending.get(namespace, key).is_some_and(|it| it.caller(now) >= caller));
+        keys.retain(|key| state.pending.get(namespace, key).is_some_and(|it| it.rank(now) >= rank));
         drop(state);
         self.finish(namespace, keys);
     }
@@ -168,8 +168,8 @@ mod tests {
         names.split(' ').map(|name| Key::new(name).unwrap()).collect()
     }
 
-    fn order(loads: &DiskLoads, now: Instant) -> Vec<(Caller, Vec<Key>)> {
-        loads.waiting(now).into_iter().map(|batch| (batch.caller, batch.keys)).collect()
+    fn order(loads: &DiskLoads, now: Instant) -> Vec<(Rank, Vec<Key>)> {
+        loads.waiting(now).into_iter().map(|batch| (batch.rank, batch.keys)).collect()
     }
 
     #[test]
@@ -180,14 +180,13 @@ mod tests {
         let now = start + WAIT;
         loads.request(SPACE, &keys("system z y"), now, WAIT);
         loads.request(SPACE, &keys("a"), now, WAIT);
-        let expected =
-            [(Caller::Early, keys("system z y a")), (Caller::Late, keys("late")), (Caller::Gone, keys("old"))];
+        let expected = [(Rank::Early, keys("system z y a")), (Rank::Late, keys("late")), (Rank::Gone, keys("old"))];
         assert_eq!(order(&loads, now), expected);
 
         assert_eq!(loads.start(SPACE, &keys("system z y")), Some(now + WAIT));
-        loads.shed(SPACE, keys("a late"), Caller::Late, now);
+        loads.shed(SPACE, keys("a late"), Rank::Late, now);
         assert!(late[0].is_cancelled());
-        assert_eq!(order(&loads, now + WANTED_FOR), [(Caller::Gone, keys("a"))]);
+        assert_eq!(order(&loads, now + WANTED_FOR), [(Rank::Gone, keys("a"))]);
     }
 
     #[test]
@@ -196,6 +195,6 @@ mod tests {
         let many = Vec::from_iter((0..=PENDING_MAX).map(|number| Key::new(number.to_string()).unwrap()));
         assert_eq!(loads.request(SPACE, &many, start, WAIT).len(), PENDING_MAX);
         loads.request(SPACE, &keys("new"), start + WAIT, WAIT);
-        assert_eq!(order(&loads, start + WAIT), [(Caller::Early, keys("new"))]);
+        assert_eq!(order(&loads, start + WAIT), [(Rank::Early, keys("new"))]);
     }
 }

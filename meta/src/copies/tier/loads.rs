@@ -3,8 +3,12 @@
 //! The task grants one slab at a time, so that its plans do not overlap, and each node fills several at once. Unlike a
 //! durable value, a value on disk has no other way to its reader, so its load waits for eviction to make room.
 //!
-//! Lookups queue their keys in `shard/disk_loads.rs`, which ranks them by the time that their [`Caller`] has left. If a
-//! node cannot start all loads of one rank, it is overloaded, and the task sheds (gives up) its loads of lower ranks.
+//! Lookups queue their keys in `shard/disk_loads.rs`, which gives each a [`Rank`] by the time that its caller has left.
+//! A *round* goes once through the queue, in batches of one rank and namespace, the most urgent first. A batch is
+//! *blocked* if some of its loads cannot start, for lack of memory or because their node is busy. The nodes of those
+//! loads are *overloaded* for the rest of the round, and the task *sheds* (gives up) their less urgent loads.
+//!
+//! [`Round`] decides what to shed and when to stop. [`TierJobs`] reads the state, proposes grants and calls the nodes.
 
 use super::{TierJobs, messages::frame};
 use crate::{
@@ -15,7 +19,7 @@ use crate::{
     },
     lending,
     replica::hosted::PROPOSAL_TIMEOUT,
-    shard::disk_loads::{Batch, Caller},
+    shard::disk_loads::{Batch, Rank},
 };
 use quarry_meta_state::{
     Shard,
@@ -39,7 +43,7 @@ use std::{
 use tokio::time::{Instant, sleep};
 
 const JOBS_PER_NODE_MAX: usize = 4;
-/// A round ends after this many batches have found no room.
+/// A round starts no more loads after this many blocked batches.
 const BLOCKED_MAX: usize = 8;
 /// How soon values that have found no room are planned again.
 const ROOM_PAUSE: Duration = Duration::from_millis(5);
@@ -48,6 +52,37 @@ const ROOM_PAUSE: Duration = Duration::from_millis(5);
 struct Loads {
     jobs: Driver<Finished>,
     nodes: NodeJobs,
+}
+
+/// The overload that one round has found so far. No I/O.
+#[derive(Default)]
+struct Round {
+    /// For each overloaded node, the rank of its most urgent load that could not start.
+    overloaded: BTreeMap<NodeId, Rank>,
+    blocked_batches: usize,
+}
+
+impl Round {
+    /// Whether `node` sheds its loads of `rank`, because a more urgent one could not start. Smaller is more urgent.
+    fn sheds(&self, node: NodeId, rank: Rank) -> bool {
+        self.overloaded.get(&node).is_some_and(|blocked| *blocked < rank)
+    }
+
+    fn sheds_on_any_node(&self, rank: Rank) -> bool {
+        self.overloaded.values().any(|blocked| *blocked < rank)
+    }
+
+    const fn may_start_loads(&self) -> bool {
+        self.blocked_batches < BLOCKED_MAX
+    }
+
+    /// Records a blocked batch, and the `nodes` of its loads that could not start.
+    fn record_blocked(&mut self, rank: Rank, nodes: Vec<NodeId>) {
+        self.blocked_batches += 1;
+        for node in nodes {
+            self.overloaded.entry(node).or_insert(rank);
+        }
+    }
 }
 
 impl TierJobs {
@@ -73,20 +108,16 @@ impl TierJobs {
     /// Runs one round over `batches`, the most urgent first. A key that is neither started nor shed stays queued.
     async fn serve(self: &Arc<Self>, loads: &mut Loads, batches: Vec<Batch>) {
         let shard = self.context.shard();
-        // For each node that could not start all its loads, the rank of the most urgent one. A lower rank value is more
-        // urgent.
-        let mut overloaded: BTreeMap<NodeId, Caller> = BTreeMap::new();
-        let mut blocked_batches = 0;
-        for Batch { caller, namespace, mut keys } in batches {
+        let mut round = Round::default();
+        for Batch { rank, namespace, mut keys } in batches {
             let node_of = |state: &Shard, key: &Key| state.loadable(namespace, key).map(|value| value.node);
-            let is_shed = |node| overloaded.get(&node).is_some_and(|first| *first < caller);
-            if overloaded.values().any(|first| *first < caller) {
-                let shed = shard
-                    .hosted
-                    .read(|state| keys.extract_if(.., |key| node_of(state, key).is_some_and(is_shed)).collect());
-                shard.tier.loads.shed(namespace, shed, caller, Instant::now());
+            if round.sheds_on_any_node(rank) {
+                let is_shed =
+                    |state: &Shard, key: &Key| node_of(state, key).is_some_and(|node| round.sheds(node, rank));
+                let shed = shard.hosted.read(|state| keys.extract_if(.., |key| is_shed(state, key)).collect());
+                shard.tier.loads.shed(namespace, shed, rank, Instant::now());
             }
-            if blocked_batches == BLOCKED_MAX {
+            if !round.may_start_loads() {
                 continue;
             }
             if let Err(refusal) = self.start_loads(loads, namespace, &mut keys).await {
@@ -94,10 +125,8 @@ impl TierJobs {
                 shard.tier.loads.finish(namespace, keys.drain(..));
             }
             if !keys.is_empty() {
-                blocked_batches += 1;
-            }
-            for node in shard.hosted.read(|state| Vec::from_iter(keys.iter().filter_map(|key| node_of(state, key)))) {
-                overloaded.entry(node).or_insert(caller);
+                let nodes = shard.hosted.read(|state| keys.iter().filter_map(|key| node_of(state, key)).collect());
+                round.record_blocked(rank, nodes);
             }
         }
     }
@@ -111,14 +140,7 @@ impl TierJobs {
     ) -> Result<(), Refusal> {
         let shard = self.context.shard();
         shard.admission.admit_load(namespace)?;
-        let mut failing = self.context.unusable_nodes();
-        failing.extend(loads.nodes.paused(Instant::now()));
-        // A value that is no longer only on disk, or whose node is failing, gets no load. Its callers stop waiting.
-        let is_unloadable =
-            |state: &Shard, key: &Key| state.loadable(namespace, key).is_none_or(|value| failing.contains(&value.node));
-        let unloadable: Vec<Key> =
-            shard.hosted.read(|state| keys.extract_if(.., |key| is_unloadable(state, key)).collect());
-        shard.tier.loads.finish(namespace, unloadable);
+        self.finish_unloadable(&loads.nodes, namespace, keys);
         while !keys.is_empty() {
             while loads.jobs.try_collect().is_some() {}
             let Some(plan) = self.plan_load(namespace, keys, loads.nodes.busy(JOBS_PER_NODE_MAX))? else {
@@ -137,6 +159,18 @@ impl TierJobs {
             loads.jobs.spawn_with_permit(permit, Arc::clone(self).load(job, plan), |ended| ended.has_failed_holder);
         }
         Ok(())
+    }
+
+    /// Removes the `keys` that are no longer only on disk, or whose node is failing, and wakes their callers.
+    fn finish_unloadable(&self, nodes: &NodeJobs, namespace: NamespaceId, keys: &mut Vec<Key>) {
+        let shard = self.context.shard();
+        let mut failing = self.context.unusable_nodes();
+        failing.extend(nodes.paused(Instant::now()));
+        let is_unloadable =
+            |state: &Shard, key: &Key| state.loadable(namespace, key).is_none_or(|value| failing.contains(&value.node));
+        let unloadable: Vec<Key> =
+            shard.hosted.read(|state| keys.extract_if(.., |key| is_unloadable(state, key)).collect());
+        shard.tier.loads.finish(namespace, unloadable);
     }
 
     /// Plans one slab for some of `keys`, on a node outside `avoid`. Returns `None` if none of them finds room.
@@ -190,12 +224,7 @@ impl TierJobs {
         let node = grant.holders[0].region.node;
         let namespace = grant.namespace;
         shard.eviction.record_grant(grant);
-        let source = |(entry, position): (&CommitEntry, &u64)| {
-            let CommitEntry { slot, ref key, version, kind, payload_bytes, payload_crc, .. } = *entry;
-            let header = FrameHeader { namespace, key: key.clone(), version, kind, payload_bytes, payload_crc };
-            v1::MovedCopy { slot: slot.0, offset: *position, ..frame(&header) }
-        };
-        let frames = entries.iter().zip(&positions).map(source).collect();
+        let frames = frames_to_load(namespace, &entries, &positions);
         let keys = Vec::from_iter(entries.iter().map(|entry| entry.key.clone()));
         // The holder reports the frames that it cannot read, as indexes into `frames`.
         let mut lost = Vec::new();
@@ -229,4 +258,14 @@ impl TierJobs {
         shard.tier.loads.finish(namespace, keys);
         finished
     }
+}
+
+/// Describes each entry to its holder: the expected header, its position in the ring, and the slot to fill.
+fn frames_to_load(namespace: NamespaceId, entries: &[CommitEntry], positions: &[u64]) -> Vec<v1::MovedCopy> {
+    let describe = |(entry, position): (&CommitEntry, &u64)| {
+        let CommitEntry { slot, ref key, version, kind, payload_bytes, payload_crc, .. } = *entry;
+        let header = FrameHeader { namespace, key: key.clone(), version, kind, payload_bytes, payload_crc };
+        v1::MovedCopy { slot: slot.0, offset: *position, ..frame(&header) }
+    };
+    entries.iter().zip(positions).map(describe).collect()
 }

@@ -1,8 +1,17 @@
-//! Detects that the shard's state was replaced by an older copy of itself. State version 9 adds this.
+//! Detects a *rollback*: the shard's state was replaced by an older copy of itself.
 //!
 //! Each leader begins a *branch* with a random ID, and skips a random range of grant numbers. A rolled-back shard
-//! therefore repeats neither. Data nodes store a [`Position`] and name it in their reports. A node whose position, or
-//! one of whose pages, comes from history that the shard lacks is a *witness*.
+//! therefore repeats neither, and the data nodes, which were not rolled back, hold the evidence.
+//!
+//! | term | meaning |
+//! | --- | --- |
+//! | [`Position`] | a count of changes, and the branch that made the last one; each data node stores one |
+//! | *stray* page | a page under a grant that this history has not issued, and of which the shard has no record |
+//! | [`Testimony`] | the evidence in one report: the node's position, and at most one stray page |
+//! | to *judge* | to compare a testimony with the history, and record the result through the log |
+//! | *witness* | a node whose testimony has proved a rollback |
+//!
+//! A restore or a second bootstrap also loses history, but on purpose, so it makes no witness.
 //!
 //! Keeps *Lost history is noticed*: with a witness, the shard lets no node forget a page. Only a new generation or the
 //! retirement of the witness ends that.
@@ -28,7 +37,7 @@ const SKIP_MIN: u64 = 1 << 32;
 /// The random part of the skip. It leaves grant numbers for more than 10^8 branches.
 const SKIP_SPREAD: u64 = 1 << 36;
 
-/// A command of state version 9. The leader proposes one only if [`Shard::keeps_history`].
+/// A command about the history. The leader proposes one only if [`Shard::keeps_history`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum HistoryCommand {
     /// Begins a branch, unless it is the newest. It precedes all other commands of a term.
@@ -108,14 +117,30 @@ impl History {
         self.branches.at_or_before(&number).is_some_and(|(_, branch)| number <= branch.skipped_to)
     }
 
+    /// The ID of the branch that made the change with this count, if it is remembered.
+    fn branch_of_change(&self, count: u64) -> Option<u64> {
+        self.branches.values().take_while(|branch| branch.changes_before < count).last().map(|branch| branch.id)
+    }
+
     /// Whether this history has passed through `position`: the same branch made the change with that count.
-    fn contains(&self, position: Position) -> bool {
-        let made_by = || self.branches.values().take_while(|it| it.changes_before < position.changes).last();
-        let is_passed = |branch: u64| position.changes < self.changes && made_by().is_some_and(|it| it.id == branch);
-        Some(position.root) == self.root
-            && (position.changes == 0
-                || (position.changes, position.branch) == (self.changes, self.changed_in)
-                || is_passed(position.branch))
+    fn contains(&self, Position { root, branch, changes, .. }: Position) -> bool {
+        if Some(root) != self.root {
+            return false;
+        }
+        let is_start = changes == 0;
+        let is_current = changes == self.changes && branch == self.changed_in;
+        let is_past = || changes < self.changes && self.branch_of_change(changes) == Some(branch);
+        is_start || is_current || is_past()
+    }
+
+    /// Whether `position` is older than the remembered branches, so that [`Self::contains`] cannot confirm it.
+    fn has_forgotten(&self, position: Position) -> bool {
+        self.truncated_at().is_some_and(|(_, oldest)| position.changes <= oldest.changes_before)
+    }
+
+    /// Whether `position` is the last one that was judged for `node`.
+    fn has_judged(&self, node: NodeId, position: Position) -> bool {
+        self.judged.get(&node) == Some(&position)
     }
 
     /// Counts a change that a rollback must not undo unnoticed.
@@ -162,11 +187,15 @@ impl Shard {
     }
 
     fn begin_branch(&mut self, id: u64) {
+        if self.plan_branch(id).is_none() {
+            return;
+        }
         let skip = SKIP_MIN + id % SKIP_SPREAD;
-        let Some(skipped_to) = self.plan_branch(id).and_then(|_| self.sequence_last.checked_add(skip)) else { return };
+        let Some(skipped_to) = self.sequence_last.checked_add(skip) else { return };
         let history = &mut self.history;
         if history.root.is_none() {
             history.root = Some(id);
+            // Orphans that precede the first branch come from another history.
             if !self.durable.orphans.is_empty() {
                 history.repeated = self.generation;
             }
@@ -198,12 +227,20 @@ impl Shard {
     /// Whether a page that `node` offers can only come from history that the shard has lost.
     #[must_use]
     pub fn is_stray(&self, node: NodeId, name: &PageName) -> bool {
-        self.is_unissued(name.grant)
-            && self.history.repeated != self.generation
-            && self.has_inventory_of(node)
-            && !self.is_listed_orphan(node, name)
-            && !self.is_ordered(node, name)
-            && self.value_of(name).is_none_or(|value| !value.copies.iter().any(|copy| copy.is(node, name)))
+        self.is_unissued(name.grant) && self.pages_are_evidence(node) && !self.has_record_of(node, name)
+    }
+
+    /// Whether only a rollback explains an unknown page on `node`. Before its first inventory, or in a repeated
+    /// generation, the page may be left from a restore or a second bootstrap.
+    fn pages_are_evidence(&self, node: NodeId) -> bool {
+        self.history.repeated != self.generation && self.has_inventory_of(node)
+    }
+
+    /// Whether the shard lists this page of `node`: as an orphan, in an order, or as a copy of a value.
+    fn has_record_of(&self, node: NodeId, name: &PageName) -> bool {
+        self.is_listed_orphan(node, name)
+            || self.is_ordered(node, name)
+            || self.value_of(name).is_some_and(|value| value.copies.iter().any(|copy| copy.is(node, name)))
     }
 
     /// Records that an offered page has another history's grant, if no testimony has blamed a rollback for it.
@@ -217,12 +254,19 @@ impl Shard {
     #[must_use]
     pub fn must_judge(&self, testimony: &Testimony) -> bool {
         let &Testimony { node, position, .. } = testimony;
-        // In each of these cases the node may offer orphans, whose names the shard needs.
-        let is_news = || !self.history.contains(position) || !self.has_inventory_of(node) || self.has_lost_history();
-        self.keeps_history()
-            && !self.is_retired(node)
-            && !self.history.witnesses.contains(&node)
-            && (self.shows_loss(testimony) || self.history.judged.get(&node) != Some(&position) && is_news())
+        if !self.keeps_history() || self.is_retired(node) || self.history.witnesses.contains(&node) {
+            return false;
+        }
+        if self.shows_loss(testimony) {
+            return true;
+        }
+        // The shard needs the namespace names of a harmless testimony too, if orphans may follow it.
+        !self.history.has_judged(node, position) && self.may_offer_orphans(node, position)
+    }
+
+    /// Whether `node`, which has stored `position`, may hold pages that the shard will list as orphans.
+    fn may_offer_orphans(&self, node: NodeId, position: Position) -> bool {
+        !self.history.contains(position) || !self.has_inventory_of(node) || self.has_lost_history()
     }
 
     fn judge_testimony(&mut self, testimony: &Testimony) {
@@ -246,10 +290,11 @@ impl Shard {
         if history.contains(position) {
             return stray.as_ref().is_some_and(|name| self.is_stray(node, name));
         }
-        let is_too_old = history.truncated_at().is_some_and(|(_, oldest)| position.changes <= oldest.changes_before);
-        // A position from a forgotten branch or an earlier generation proves nothing. Nor does one that was judged
-        // harmless before, which the node repeats until it receives a new one.
-        !is_too_old && position.generation >= self.generation && history.judged.get(&node) != Some(&position)
+        // An unknown position is proof, unless it has a harmless explanation. A node repeats a position that was judged
+        // harmless until it receives a new one.
+        let predates_generation = position.generation < self.generation;
+        let is_explained = history.has_forgotten(position) || predates_generation || history.has_judged(node, position);
+        !is_explained
     }
 
     /// Whether `node` was removed. The shard keeps the regions of such a node with length zero.
@@ -268,10 +313,10 @@ impl Shard {
     /// judged it and has seen all the node's pages.
     #[must_use]
     pub fn next_position(&self, node: NodeId, held: Option<Position>) -> Option<Position> {
-        let is_judged = |held| self.history.contains(held) || self.history.judged.get(&node) == Some(&held);
+        let is_harmless = |held| self.history.contains(held) || self.history.has_judged(node, held);
         let has_reported = self.durable.holders.get(&node).is_some_and(|it| it.inventory == Inventory::Done);
-        let is_settled = has_reported && !self.has_lost_history() && held.is_none_or(is_judged);
-        self.position().filter(|current| is_settled && held != Some(*current))
+        let may_replace = has_reported && !self.has_lost_history() && held.is_none_or(is_harmless);
+        self.position().filter(|current| may_replace && held != Some(*current))
     }
 
     /// Whether a report would replace `held` or make `node` a witness. A lagging replica errs towards true.
@@ -299,7 +344,9 @@ impl Shard {
     pub fn is_halted(&self) -> bool {
         let mut witnesses = self.history.witnesses.iter();
         let Some(first) = witnesses.next() else { return false };
-        witnesses.next().is_some() || self.memory.regions.values().all(|it| it.bytes == 0 || it.region.node == *first)
+        let has_second_witness = witnesses.next().is_some();
+        let is_only_node = || self.memory.regions.values().all(|it| it.bytes == 0 || it.region.node == *first);
+        has_second_witness || is_only_node()
     }
 
     /// *Lost history is noticed*: no grant has a skipped number.
