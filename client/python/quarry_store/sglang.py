@@ -195,34 +195,31 @@ class QuarryStorage(HiCacheStorage):
     def _lookup_pools(
         self, scope: Scope, hashes: Sequence[str], transfers: Sequence[PoolTransfer]
     ) -> PoolTransferResult:
-        """Asks the KV pool first. The further pools of `transfers` can only shorten its prefix."""
+        """The lookup for models with further pools, or with several blocks in a page.
+
+        Every block that it finds is locked. It keeps the locks that the longest prefix needs, and ends the others.
+        """
         locked: dict[Page, list[BlockKey]] = {}
         try:
-            [found] = self._find(scope, [(_KV, hashes)], locked)
-            length = leading(found)
-            self.count_unused("gap", sum(found[length:]))
-            hits = {PoolName.KV: length}
-            restorable = list(range(1, length + 1))
-
-            candidates = [(str(it.name), [hashes[page] for page in candidate_pages(it, length)]) for it in transfers]
-            for transfer, found in zip(transfers, self._find(scope, candidates, locked), strict=True):
-                lengths = restorable_lengths(transfer, found)
-                hits[transfer.name] = max(lengths, default=0)
-                restorable = sorted({*restorable} & {*lengths})
-
-            length = max(restorable, default=0)
-            needed = {(_KV, page) for page in hashes[:length]}
-            needed |= {(str(it.name), hashes[page]) for it in transfers for page in needed_pages(it, length)}
+            lengths, longest_by_pool = self._find_prefixes(scope, hashes, transfers, locked)
+            length = max(lengths, default=0)
+            kept = {page: locked.pop(page) for page in _pages_of_prefix(hashes, transfers, length)}
             # SGLang loads these transfers after all other pages, so their load completes the hit.
-            last = [it for it in transfers if it.indices_from_pool != PoolName.KV]
-            # The pages that stay in `locked` are unlocked below.
-            held = {}
-            for page in needed:
-                held[page] = locked.pop(page)
-            self._locks.hold(hashes, held, transfers, last)
-            return PoolTransferResult(length, {name: pages for name, pages in hits.items() if pages}, restorable)
+            last_transfers = [it for it in transfers if it.indices_from_pool != PoolName.KV]
+            self._locks.hold(hashes, kept, transfers, last_transfers)
+            return PoolTransferResult(length, longest_by_pool, lengths)
         finally:
             self.client.unlock([key for keys in locked.values() for key in keys])
+
+    def _find_prefixes(
+        self, scope: Scope, hashes: Sequence[str], transfers: Sequence[PoolTransfer], locked: dict[Page, list[BlockKey]]
+    ) -> tuple[list[int], dict[str, int]]:
+        """Asks the KV pool first, because the further pools can only shorten its prefix. Fills `locked`."""
+        [kv_found] = self._find(scope, [(_KV, hashes)], locked)
+        kv_length = leading(kv_found)
+        self.count_unused("gap", sum(kv_found[kv_length:]))
+        candidates = [(str(it.name), [hashes[page] for page in candidate_pages(it, kv_length)]) for it in transfers]
+        return _common_prefixes(kv_length, transfers, self._find(scope, candidates, locked))
 
     def _find(
         self, scope: Scope, pages: Sequence[tuple[str, Sequence[str]]], locked: dict[Page, list[BlockKey]]
@@ -287,6 +284,29 @@ class _Batch:
         self.slots = transfer.host_indices
         self.hashes: Sequence[str] = transfer.keys or []
         self.blocks = pool.blocks(len(self.hashes), self.slots) if self.hashes else []
+
+
+def _common_prefixes(
+    kv_length: int, transfers: Sequence[PoolTransfer], found: Sequence[Sequence[bool]]
+) -> tuple[list[int], dict[str, int]]:
+    """The prefix lengths that all pools can restore, in ascending order, and the longest of each pool that has one.
+
+    `found` says for each transfer which of its candidate pages exist.
+    """
+    common = set(range(1, kv_length + 1))
+    longest = {PoolName.KV: kv_length}
+    for transfer, found_in_pool in zip(transfers, found, strict=True):
+        lengths = restorable_lengths(transfer, found_in_pool)
+        longest[transfer.name] = max(lengths, default=0)
+        common &= set(lengths)
+    return sorted(common), {name: length for name, length in longest.items() if length}
+
+
+def _pages_of_prefix(hashes: Sequence[str], transfers: Sequence[PoolTransfer], length: int) -> set[Page]:
+    """The pages of all pools that SGLang loads for a prefix of `length` pages."""
+    pages = {(_KV, page) for page in hashes[:length]}
+    pages |= {(str(it.name), hashes[page]) for it in transfers for page in needed_pages(it, length)}
+    return pages
 
 
 def _by_pool(transfers: Sequence[PoolTransfer], results: Sequence[list[bool]]) -> dict[str, list[bool]]:
