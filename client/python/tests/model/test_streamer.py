@@ -71,7 +71,7 @@ def test_vllm_shares_kv_by_the_streamed_tensors(environment: dict[str, str], tmp
     assert_like(answer(url), cold, cached_tokens=HIT)
 
     write_twin(download(offline=True), tmp_path / "twin")
-    run("cp", *map(str, (tmp_path / "twin").iterdir()), "quarry://files/smollm2/v2/")
+    run("cp", *map(str, (tmp_path / "twin").iterdir()), "quarry://hub/smollm2/v2/")
     assert_like(answer(url.replace("v1", "v2")), cold, cached_tokens=0)
 
 
