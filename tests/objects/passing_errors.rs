@@ -1,4 +1,4 @@
-//! A cloud's passing errors cost their own duration and a backoff (decision 0088).
+//! A cloud's passing errors cost their own duration and a backoff (decision 0029).
 
 use crate::{
     proxy::{Injection, Step},

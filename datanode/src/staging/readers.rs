@@ -1,4 +1,4 @@
-//! Decides which read of a page gets the next turn (decision 0105). No I/O and no clock; `turns` does the waiting.
+//! Decides which read of a page gets the next turn (decision 0086). No I/O and no clock; `turns` does the waiting.
 //!
 //! Each namespace has its own queue, so none waits behind another. Three limits apply:
 //!

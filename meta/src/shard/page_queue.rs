@@ -1,4 +1,4 @@
-//! Makes the writers of pages wait for their turn at the shard's leader (decisions 0086 and 0105).
+//! Makes the writers of pages wait for their turn at the shard's leader (decision 0086).
 //!
 //! A request passes two *lines*, each with an [`Allowance`] of its own: that of its host in its namespace, and then that
 //! of the namespace. A host on a slow link thus takes only what it stores, and no namespace waits behind another.

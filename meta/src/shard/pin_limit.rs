@@ -1,4 +1,4 @@
-//! Limits new pins by key while another namespace lacks room (decision 0091).
+//! Limits new pins by key while another namespace lacks room (decision 0008).
 //!
 //! A namespace *lacks room* if one of its puts or loads has lately found no memory, or if its values were evicted to free
 //! some. Only the leader knows that, so it decides before it proposes a pin. A new leader learns it from the next

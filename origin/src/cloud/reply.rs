@@ -200,7 +200,7 @@ impl Response {
             (412, _) | (_, "BlobAlreadyExists" | "PreconditionFailed") => Change::ConditionFailed,
             // The signature has expired, so the credentials are not at fault.
             (403, _) if is_late => Change::Failed(crate::common::too_late()),
-            // Decision 0088 assumes that a store does not act after it has throttled a request. A 503 without such a code
+            // Decision 0029 assumes that a store does not act after it has throttled a request. A 503 without such a code
             // may come from a proxy that has passed the request on.
             (200 | 503 | 509, code) if is_throttling(code) => Change::Failed(self.error(origin)),
             // These replies leave open whether the request took effect.

@@ -1,4 +1,4 @@
-//! How the clients of one bottleneck share it (decision 0105).
+//! How the clients of one bottleneck share it (decision 0086).
 //!
 //! A data node's queue of readers and a shard's queue of writers use the same rules. [`Shares`] keeps namespaces
 //! equal, and [`SlowHosts`] finds the hosts that their own link limits. Callers supply the time.

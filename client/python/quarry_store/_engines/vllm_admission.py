@@ -1,4 +1,4 @@
-"""Decides in each scheduler step which of vLLM's waiting requests go on, and which wait for their hit (decision 0083).
+"""Decides in each scheduler step which of vLLM's waiting requests go on, and which wait for their hit (decision 0106).
 
     search -> wait for room in the CPU tier -> load -> vLLM copies the hit to the GPU
 

@@ -1,6 +1,6 @@
 //! Answers `StatObjects`, `PersistObjects`, `DeleteObjects` and `ListObjects` on a shard's leader. A *record* is an
 //! object manifest or a tombstone. The reads share read-index rounds with `Resolve`. None accepts the leader lease,
-//! because a leader whose clocks were paused would miss its successor's puts (decision 0108).
+//! because a leader whose clocks were paused would miss its successor's puts (decision 0017).
 
 use super::{ObjectsService, keys::is_listed, mark::miss_mark, overwrite, pages::SmallPages, refused};
 use crate::{

@@ -101,6 +101,6 @@ pub(super) enum Mutant {
     ReplacedUploadCountsForSuccessor,
     DeleteForgetsReplacedUpload,
     FailedReplacedUploadBlocks,
-    /// Breaks the assumption of decision 0088.
+    /// Breaks the assumption of decision 0029.
     StoreActsAfterThrottling,
 }

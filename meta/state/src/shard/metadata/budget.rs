@@ -1,4 +1,4 @@
-//! Divides a shard's metadata budget among its namespaces (decision 0089). Decides only; the leader enforces.
+//! Divides a shard's metadata budget among its namespaces (decision 0073). Decides only; the leader enforces.
 //!
 //! The budget has a [`Part`] for each kind of metadata, so that one kind never displaces another. Within a part, a
 //! namespace may grow to a multiple of what is still free, as the ports of a switch share its buffer. The largest
