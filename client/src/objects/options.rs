@@ -1,11 +1,11 @@
 //! The settings of a namespace of objects, and the options of its puts.
 
-use super::{error::ObjectError, run::markers};
+use super::error::ObjectError;
 use crate::client::NamespaceSpec;
 use quarry_proto::{refusal::Refusal, v1};
 use quarry_wire::{
     limits::{COPIES_MAX, HOLD_MAX},
-    object::{Metadata, Named, ObjectKey, ObjectPolicy, OriginUrl, UploadMode, is_content_type},
+    object::{Metadata, NAMED_MAX, Named, ObjectKey, ObjectPolicy, OriginUrl, UploadMode, is_content_type},
     units::millis,
     version::Version,
 };
@@ -246,7 +246,7 @@ impl ObjectOptions {
             return Err(ObjectError::invalid("copies", "a number from 1 to 3", copies));
         }
         check_hold(self.hold)?;
-        markers::check(&self.after)?;
+        check_after(&self.after)?;
         if self.multipart && !self.after.is_empty() {
             return Err(ObjectError::invalid("after", "empty in a multipart upload", self.after.len()));
         }
@@ -298,6 +298,15 @@ impl Progress {
     pub(crate) fn add(&self, bytes: u64) {
         self.0.fetch_add(bytes, Ordering::Relaxed);
     }
+}
+
+/// Validates the list of [`ObjectOptions::after`].
+fn check_after(names: &[Named]) -> Result<(), ObjectError> {
+    if names.len() > NAMED_MAX as usize {
+        return Err(ObjectError::invalid("after", "a list of at most 100,000 objects", names.len()));
+    }
+    let unwritable = names.iter().find(|(key, _)| !key.is_writable());
+    unwritable.map_or(Ok(()), |(key, _)| Err(ObjectError::invalid("after", "objects that Quarry wrote", key)))
 }
 
 #[cfg(test)]

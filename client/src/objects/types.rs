@@ -5,7 +5,7 @@ use crate::error::{CallError, untrusted};
 use quarry_proto::{convert, objects, refusal::Refusal, v1};
 use quarry_wire::{
     ids::NodeId,
-    object::{DigestKind, Digests, Metadata, ObjectKey, UploadState},
+    object::{DigestKind, Digests, Metadata, Named, ObjectKey, UploadState},
     version::Version,
 };
 use std::time::{Duration, SystemTime};
@@ -265,4 +265,9 @@ fn wall_time(since_1970_ms: u64) -> Option<SystemTime> {
 
 fn non_empty(text: String) -> Option<String> {
     (!text.is_empty()).then_some(text)
+}
+
+/// The length of a marker's list, as requests carry it.
+pub(crate) fn named_count(names: &[Named]) -> u32 {
+    u32::try_from(names.len()).unwrap_or(u32::MAX)
 }

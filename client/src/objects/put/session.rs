@@ -14,8 +14,7 @@ use crate::{
         options::ObjectOptions,
         overwrite::mismatch,
         requests::shards::{Shards, key_bytes},
-        run::markers,
-        types::{ObjectStat, Record},
+        types::{ObjectStat, Record, named_count},
     },
     session::{calls::Scope, request_ids::Duplicate},
 };
@@ -162,7 +161,7 @@ impl PutSession {
                 multipart: options.multipart,
                 needs_check,
                 condition: Some(options.condition()),
-                named: markers::count(&options.after),
+                named: named_count(&options.after),
                 metadata: options.metadata.clone().into(),
             };
             let turn = if may_share {

@@ -7,7 +7,7 @@ use crate::{
     boxed,
     error::untrusted,
     limits::TimeLimit,
-    objects::{Objects, error::ObjectError, put::session::PutSession},
+    objects::{Objects, error::ObjectError, put::session::PutSession, types::named_count},
 };
 use quarry_proto::{objects, rpc, v1};
 use quarry_wire::{
@@ -26,15 +26,6 @@ impl Objects {
         let key = ObjectKey::new(key);
         self.call("named_by", async { Ok(read(self, &key?).await?.map(|(_, names)| names)) }).await
     }
-}
-
-/// Validates the list of a put.
-pub(crate) fn check(names: &[Named]) -> Result<(), ObjectError> {
-    if names.len() > NAMED_MAX as usize {
-        return Err(ObjectError::invalid("after", "a list of at most 100,000 objects", names.len()));
-    }
-    let unwritable = names.iter().find(|(key, _)| !key.is_writable());
-    unwritable.map_or(Ok(()), |(key, _)| Err(ObjectError::invalid("after", "objects that Quarry wrote", key)))
 }
 
 /// Sends the list of an open session, and fails if a named object has expired. Idempotent.
@@ -56,7 +47,7 @@ pub(crate) async fn store(session: &PutSession, mut names: &[Named], limit: Time
             return Err(session.ended());
         }
         names = rest;
-        offset += count(batch);
+        offset += named_count(batch);
     }
     Ok(())
 }
@@ -69,7 +60,7 @@ pub(crate) async fn read(objects: &Objects, key: &ObjectKey) -> Result<Option<(V
     let mut first = None;
     let mut names = Vec::new();
     loop {
-        let offset = count(&names);
+        let offset = named_count(&names);
         let call = |shard: ShardId| async move {
             let request = v1::ListNamedRequest { marker: Some(shards.keys(shard, &[key])), offset };
             shards.control().call_leader(shard.0, rpc::list_named(&request), limit.step()).await
@@ -88,10 +79,6 @@ pub(crate) async fn read(objects: &Objects, key: &ObjectKey) -> Result<Option<(V
             return Ok(version.map(|version| (version, names)));
         }
     }
-}
-
-pub(crate) fn count(names: &[Named]) -> u32 {
-    u32::try_from(names.len()).unwrap_or(u32::MAX)
 }
 
 /// The number of leading names that fit one call.
