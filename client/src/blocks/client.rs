@@ -3,13 +3,14 @@
 //! A *job* is one lookup, load or store of a list of blocks, and `Route` names these three kinds.
 
 use super::{
-    BlockError, BlockKey, BlockOptions, BlockStats, Group, Outcome, clear,
-    guard::Route,
-    hit::Hit,
+    BlockError, BlockKey, BlockOptions, BlockStats, Group, Outcome,
+    budget::guard::Route,
+    clear,
+    hits::hit::Hit,
     link::{Connected, Link},
-    load,
-    recent_groups::RecentGroups,
-    store,
+    read::load,
+    store::job::store,
+    uses::recent_groups::RecentGroups,
 };
 use crate::{Buffer, Client, Cluster, Key};
 use bytes::Bytes;
@@ -113,7 +114,7 @@ impl BlockClient {
         let heads = self.job_heads(blocks.iter().map(|(key, _)| key), group);
         let blocks = Vec::from_iter(heads.into_iter().zip(blocks).map(|(head, (_, buffers))| (head, buffers)));
         let job = self.job(Route::Store, blocks.len(), sizes, move |it| async move {
-            store::store(&it.guard, &it.index, &it.uses, blocks).await
+            store(&it.guard, &it.index, &it.uses, blocks).await
         });
         job.boxed()
     }

@@ -3,7 +3,9 @@
 //! The client follows its namespace's name. That mixes no data: a key names the same block in any namespace, and all
 //! that the client knows of one namespace is in one [`Connected`], which a job keeps to its end.
 
-use super::{BlockError, BlockOptions, guard::Guard, index::Index, lookup::Finder, uses::Uses};
+use super::{
+    BlockError, BlockOptions, budget::guard::Guard, index::find::Index, read::lookup::Finder, uses::tracker::Uses,
+};
 use crate::{CallError, Class, Client, CloseError, Cluster, Locality, Namespace, Tls, with_deadline};
 use parking_lot::Mutex;
 use std::{mem, path, sync::Arc, time::Duration};

@@ -24,47 +24,28 @@
 //! # }
 //! ```
 
-// `key` names blocks, and `layout` maps them to values. `index` (with `unpack`) finds those at the `leaders`.
-// `lookup` (with `search`), `load`, `store` (with `inspect` and `write`) and
-// `clear` run the jobs, in `pieces`, and `guard` (with `window`, `congestion`, `stall` and `breaker`) limits their time.
-// `locks` holds each `hit`, `late_pins` pins the leased ones, and `keeper` renews the pins. `uses` tells eviction the order
-// of a prompt, and `recent_groups` gives a touch its groups.
-mod breaker;
+// `client` admits jobs and runs them on the connection of `link`. `read`, `store` and `clear` do the work.
+// They build on `values` (how a block is stored), `index` (finding values), `hits` (keeping found blocks readable),
+// `uses` (the order of eviction) and `budget` (time limits).
+mod budget;
 mod clear;
 mod client;
-mod congestion;
 mod error;
-mod guard;
-mod heads;
-mod hit;
+mod hits;
 mod index;
-mod inspect;
-mod keeper;
-mod key;
-mod late_pins;
-mod layout;
-mod leaders;
 mod link;
-mod load;
-mod locks;
-mod lookup;
 mod options;
 mod outcome;
-mod pieces;
-mod recent_groups;
-mod search;
-mod stall;
+mod read;
 mod stats;
 mod store;
-mod unpack;
 mod uses;
-mod window;
-mod write;
+mod values;
 
 pub use client::{BlockClient, Load};
 pub use error::BlockError;
-pub use key::{BlockKey, Group, KeyPrefix};
-pub use layout::{PART_BYTES, WHOLE_BYTES, check_block};
 pub use options::BlockOptions;
 pub use outcome::Outcome;
 pub use stats::{BlockStats, JobStats};
+pub use values::key::{BlockKey, Group, KeyPrefix};
+pub use values::layout::{PART_BYTES, WHOLE_BYTES, check_block};

@@ -1,6 +1,6 @@
 //! The counts of a block client.
 
-use super::{BlockError, Outcome, guard::Route};
+use super::{BlockError, Outcome, budget::guard::Route};
 use std::time::Duration;
 
 /// The finished jobs of one block client.

@@ -8,7 +8,7 @@
 //! | `endpoints/flow.rs` | bytes of large transfers | path |
 //! | `write/throttle.rs` | bytes of puts | slab pool |
 //! | `limits/queues.rs` | commands about objects | namespace |
-//! | `blocks/window.rs` | KiB of slices, or values of lookups | block client |
+//! | `blocks/budget/window.rs` | KiB of slices, or values of lookups | block client |
 
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, ops::RangeInclusive, time::Duration};

@@ -1,13 +1,18 @@
 //! Writes the values of a store job in slices, each within a budget of its own.
 //!
-//! `congestion.rs` decides how many values start together, and `guard.rs` fits those into its window.
+//! `budget/congestion.rs` decides how many values start together, and `budget/guard.rs` fits those into its window.
 
-use super::{
-    BlockError, Outcome,
-    congestion::Cut,
-    guard::{Guard, Route, Transferred, slices},
+use crate::{
+    Namespace, PutError,
+    blocks::{
+        BlockError, Outcome,
+        budget::{
+            congestion::Cut,
+            guard::{Guard, Route, Transferred, slices},
+        },
+    },
+    write::Put,
 };
-use crate::{Namespace, PutError, write::Put};
 use tokio::time::Instant;
 
 /// The result of writing one value.

@@ -3,7 +3,7 @@
 //! A release waits a moment for the next lookup, whose entry then carries it. The counts of hits travel the same way.
 //! A renewal lists its pins, so one that this client never learned of expires (*Nothing leaks*).
 //!
-//! `index.rs` hands each lookup's pins to the [`Keeper`], and gets a [`Kept`], which the hits share. Dropping it
+//! `find.rs` hands each lookup's pins to the [`Keeper`], and gets a [`Kept`], which the hits share. Dropping it
 //! releases them.
 
 use crate::{CallError, Pin, session::Session};
@@ -27,14 +27,14 @@ use tokio::{
 };
 
 /// How long the pins of a crashed engine keep their memory.
-pub(super) const PIN_MS: u32 = 30_000;
+pub(crate) const PIN_MS: u32 = 30_000;
 /// A pin survives two failed renewals.
 const RENEWAL_PERIOD: Duration = Duration::from_millis(PIN_MS as u64 / 4);
 /// How long a release waits for a lookup.
 const RELEASE_DELAY: Duration = Duration::from_millis(200);
 
 /// The pins of one block client.
-pub(super) struct Keeper {
+pub(crate) struct Keeper {
     session: Arc<Session>,
     namespace: NamespaceId,
     live: Mutex<Vec<Weak<Kept>>>,
@@ -49,7 +49,7 @@ struct Unsent {
 }
 
 /// The values that a lookup has found. Its pins are renewed until it is dropped, and its leases are not.
-pub(super) struct Kept {
+pub(crate) struct Kept {
     pin: Pin,
     /// One for each part of `pin`.
     parts: Vec<ShardPins>,
@@ -57,22 +57,22 @@ pub(super) struct Kept {
 }
 
 /// The pins of one reply.
-pub(super) struct ShardPins {
-    pub(super) shard: ShardId,
-    pub(super) pins: Vec<PinId>,
+pub(crate) struct ShardPins {
+    pub(crate) shard: ShardId,
+    pub(crate) pins: Vec<PinId>,
 }
 
 /// The releases and counts that one call carries. Those that are left when it is dropped wait for another.
-pub(super) struct Piggyback<'a> {
+pub(crate) struct Piggyback<'a> {
     keeper: &'a Keeper,
     shard: ShardId,
-    pub(super) releases: Vec<PinId>,
-    pub(super) tally: Option<v1::Tally>,
+    pub(crate) releases: Vec<PinId>,
+    pub(crate) tally: Option<v1::Tally>,
 }
 
 impl Keeper {
     /// Starts the task that renews and releases pins. It ends with the session, after a last release.
-    pub(super) fn start(session: &Arc<Session>, namespace: NamespaceId) -> Arc<Self> {
+    pub(crate) fn start(session: &Arc<Session>, namespace: NamespaceId) -> Arc<Self> {
         let keeper = Arc::new(Self {
             session: Arc::clone(session),
             namespace,
@@ -84,7 +84,7 @@ impl Keeper {
         keeper
     }
 
-    pub(super) fn keep(self: &Arc<Self>, pin: Pin, parts: Vec<ShardPins>) -> Arc<Kept> {
+    pub(crate) fn keep(self: &Arc<Self>, pin: Pin, parts: Vec<ShardPins>) -> Arc<Kept> {
         let kept = Arc::new(Kept { pin, parts, keeper: Arc::clone(self) });
         if !kept.parts.is_empty() {
             self.live.lock().push(Arc::downgrade(&kept));
@@ -93,13 +93,13 @@ impl Keeper {
     }
 
     /// Adds a lookup's result to the next report.
-    pub(super) fn count(&self, blocks: usize, hits: usize) {
+    pub(crate) fn count(&self, blocks: usize, hits: usize) {
         let [blocks, hits] = [blocks, hits].map(|count| u32::try_from(count).unwrap_or(u32::MAX));
         self.postpone(ShardId(1), &[], Some(v1::Tally { blocks, hits }));
     }
 
     /// Takes the counts, and up to `releases` of the releases that wait for `shard`.
-    pub(super) fn piggyback(&self, shard: ShardId, releases: usize) -> Piggyback<'_> {
+    pub(crate) fn piggyback(&self, shard: ShardId, releases: usize) -> Piggyback<'_> {
         let mut unsent = self.unsent.lock();
         let take = |waiting: &mut Vec<PinId>| waiting.split_off(waiting.len().saturating_sub(releases));
         let releases = unsent.releases.get_mut(&shard).map(take).unwrap_or_default();
@@ -222,7 +222,7 @@ impl Keeper {
 
 impl Kept {
     /// Whether some of the values are only leased.
-    pub(super) fn is_leased(&self) -> bool {
+    pub(crate) fn is_leased(&self) -> bool {
         !self.pin.runs.is_empty()
     }
 }

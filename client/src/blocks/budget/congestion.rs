@@ -8,11 +8,10 @@
 //! gather at the busiest node while the links of the others are idle.
 
 use super::{
-    BlockError,
     guard::SLICE_KIB,
     window::{FAST_DIVISOR, QUEUE_BUDGETS},
 };
-use crate::{limits::limiter::Sample, write::PATHS_MAX};
+use crate::{blocks::BlockError, limits::limiter::Sample, write::PATHS_MAX};
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use parking_lot::Mutex;
 use std::{collections::VecDeque, time::Duration};
@@ -30,7 +29,7 @@ const CALM_BUDGETS: u32 = 10;
 /// A success counts for this many budgets, which covers the timeout of the next slice but not that of a second one.
 const ADVANCING_BUDGETS: u32 = 2;
 
-pub(super) struct Congestion {
+pub(crate) struct Congestion {
     budget: Duration,
     limit: Mutex<Option<Limit>>,
     turn: AsyncMutex<()>,
@@ -45,30 +44,30 @@ struct Limit {
 }
 
 /// Consecutive values of a job that are written together.
-pub(super) struct Cut<V> {
+pub(crate) struct Cut<V> {
     /// The position of the first value in the job.
-    pub(super) first: usize,
-    pub(super) values: Vec<V>,
+    pub(crate) first: usize,
+    pub(crate) values: Vec<V>,
     /// The size of a slice, if the links are congested. Otherwise `values` has all that the job has left.
-    pub(super) slice_bytes: Option<usize>,
+    pub(crate) slice_bytes: Option<usize>,
     /// What the job already has in flight.
-    pub(super) ahead_kib: usize,
+    pub(crate) ahead_kib: usize,
 }
 
 impl Congestion {
-    pub(super) fn new(budget: Duration) -> Self {
+    pub(crate) fn new(budget: Duration) -> Self {
         Self { budget, limit: Mutex::default(), turn: AsyncMutex::default() }
     }
 
     /// What a job may have in flight, if the links are congested.
-    pub(super) fn limit_kib(&self) -> Option<usize> {
+    pub(crate) fn limit_kib(&self) -> Option<usize> {
         let mut limit = self.limit.lock();
         limit.take_if(|it| it.kib >= SLICE_KIB || it.slow_at.elapsed() > CALM_BUDGETS * self.budget);
         limit.map(|it| it.kib)
     }
 
     /// Waits for a job's turn. Returns `None` if jobs need not take turns.
-    pub(super) async fn turn(&self) -> Result<Option<MutexGuard<'_, ()>>, BlockError> {
+    pub(crate) async fn turn(&self) -> Result<Option<MutexGuard<'_, ()>>, BlockError> {
         if self.limit_kib().is_none() {
             return Ok(None);
         }
@@ -79,7 +78,7 @@ impl Congestion {
 
     /// Runs `step` for cuts of `values` within the limit, and passes each result to `on_result` when it is ready. Starts
     /// no further cut once that has returned false.
-    pub(super) async fn run_cuts<V, F: Future>(
+    pub(crate) async fn run_cuts<V, F: Future>(
         &self,
         values: Vec<V>,
         bytes_of: impl Fn(&V) -> usize,
@@ -118,13 +117,13 @@ impl Congestion {
 
     /// Whether the links are congested, and a slice has lately succeeded. A failed slice then shows no outage: its write
     /// may have ended so late that its commit had no time.
-    pub(super) fn is_advancing(&self) -> bool {
+    pub(crate) fn is_advancing(&self) -> bool {
         let stored_at = self.limit.lock().and_then(|it| it.stored_at);
         stored_at.is_some_and(|at| at.elapsed() < ADVANCING_BUDGETS * self.budget)
     }
 
     /// Records a failed slice. Only a late failure can be congestion.
-    pub(super) fn record_failure(&self, took: Duration) {
+    pub(crate) fn record_failure(&self, took: Duration) {
         if took >= self.budget * 3 / 4 {
             let mut limit = self.limit.lock();
             let stored_at = limit.and_then(|it| it.stored_at);
@@ -133,7 +132,7 @@ impl Congestion {
     }
 
     /// Records a slice that has succeeded. `queued_kib` is what the job had in flight when it began, including itself.
-    pub(super) fn record_success(&self, queued_kib: usize, took: Duration) {
+    pub(crate) fn record_success(&self, queued_kib: usize, took: Duration) {
         let mut limit = self.limit.lock();
         let Some(limit) = &mut *limit else { return };
         let sample = Sample { amount: queued_kib, took, target: self.budget * TARGET_PERCENT / 100 };

@@ -3,15 +3,18 @@
 //! Most hits are loaded before that, and so cost no log entry. The pin names the parts that the lookup found, and never
 //! follows a newer manifest, so a block does not mix two writers.
 //!
-//! `lookup.rs` queues the hits for a background task. `load.rs` pins at once if a lease ends during its read.
+//! `read/lookup.rs` queues the hits for a background task. `read/load.rs` pins at once if a lease ends during its read.
 
-use super::{
-    BlockError,
-    hit::Hit,
-    index::{Access, HIT_LEASE, Index},
-    pieces::piece_length,
+use super::hit::Hit;
+use crate::{
+    Key,
+    blocks::{
+        BlockError,
+        budget::pieces::piece_length,
+        index::find::{Access, HIT_LEASE, Index},
+    },
+    with_deadline,
 };
-use crate::{Key, with_deadline};
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use std::{
     collections::VecDeque,
@@ -30,7 +33,7 @@ const BATCH_WINDOW: Duration = Duration::from_millis(50);
 // A reported hit has at least half of its lease left, in which its pin must arrive.
 const _: () = assert!(PIN_AFTER.as_millis() * 4 <= HIT_LEASE.as_millis());
 
-pub(super) struct LatePins {
+pub(crate) struct LatePins {
     queue: mpsc::UnboundedSender<Waiting>,
     running: TaskTracker,
     _task: AbortOnDropHandle<()>,
@@ -56,7 +59,7 @@ impl Waiting {
 }
 
 impl LatePins {
-    pub(super) fn start(index: Arc<Index>) -> Self {
+    pub(crate) fn start(index: Arc<Index>) -> Self {
         let (queue, arrivals) = mpsc::unbounded_channel();
         let running = TaskTracker::new();
         let task = tokio::spawn(run(index, arrivals, running.clone()));
@@ -64,13 +67,13 @@ impl LatePins {
     }
 
     /// Waits for the running calls. A client that closed before their replies could not release their pins.
-    pub(super) async fn finish(&self) {
+    pub(crate) async fn finish(&self) {
         self.running.close();
         self.running.wait().await;
     }
 
     /// Pins `hits` later, unless they are dropped first.
-    pub(super) fn schedule(&self, hits: &[Arc<Hit>]) {
+    pub(crate) fn schedule(&self, hits: &[Arc<Hit>]) {
         if let Some(waiting) = Waiting::of(hits) {
             // The task ends only with the runtime.
             drop(self.queue.send(waiting));
@@ -123,7 +126,7 @@ async fn try_pin(index: &Index, mut hits: Vec<Arc<Hit>>) -> Vec<Arc<Hit>> {
 }
 
 /// Pins `hits` now. One that has vanished keeps its lease.
-pub(super) async fn pin(index: &Index, hits: &[Arc<Hit>]) -> Result<(), BlockError> {
+pub(crate) async fn pin(index: &Index, hits: &[Arc<Hit>]) -> Result<(), BlockError> {
     let keys: Vec<Key> = hits.iter().flat_map(|hit| &hit.parts).cloned().collect();
     let found = Box::pin(index.find(&keys, 0, Access::PinParts)).await?;
     for hit in hits {

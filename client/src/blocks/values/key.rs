@@ -19,17 +19,17 @@ const GROUP_PREFIX_BYTES: usize = START.len() + 2 * size_of::<GroupTag>();
 const HEAD_BYTES: usize = GROUP_PREFIX_BYTES + 2 * HASH_BYTES;
 
 /// The end of a head key, which is equal for one name in all groups.
-pub(super) type NameHash = [u8; 2 * HASH_BYTES];
+pub(crate) type NameHash = [u8; 2 * HASH_BYTES];
 
 /// The key of a block: its group and a hash of the engine's name for it, which may have any length.
 ///
-/// A load of a [whole](super::WHOLE_BYTES) block checks only the total size of its buffers, so the name should determine
-/// their sizes.
+/// A load of a [whole](crate::blocks::WHOLE_BYTES) block checks only the total size of its buffers, so the name should
+/// determine their sizes.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct BlockKey {
-    pub(super) head: Key,
+    pub(crate) head: Key,
     /// Whether the key has no group of its own. `head` is then that of the default group.
-    pub(super) is_plain: bool,
+    pub(crate) is_plain: bool,
 }
 
 impl BlockKey {
@@ -57,7 +57,7 @@ impl BlockKey {
     }
 
     /// The head key in a job that names `group`.
-    pub(super) fn head_in(&self, group: Option<Group>) -> Key {
+    pub(crate) fn head_in(&self, group: Option<Group>) -> Key {
         let Some(group) = group.filter(|group| self.is_plain && *group != Group::default()) else {
             return self.head.clone();
         };
@@ -69,7 +69,7 @@ impl BlockKey {
 }
 
 /// The hash of the name in a [head](BlockKey::head) key.
-pub(super) fn name_hash(head: &Key) -> &NameHash {
+pub(crate) fn name_hash(head: &Key) -> &NameHash {
     head.as_bytes().last_chunk().expect("a head key ends with a hash")
 }
 
@@ -103,19 +103,19 @@ impl Group {
     }
 
     /// The group in a [head](BlockKey::head) key.
-    pub(super) fn of(head: &Key) -> Self {
+    pub(crate) fn of(head: &Key) -> Self {
         let mut tag = GroupTag::default();
         let digits = &head.as_bytes()[START.len()..GROUP_PREFIX_BYTES];
         hex::decode_to_slice(digits, &mut tag).expect("a head key has its tag in hex");
         Self(tag)
     }
 
-    pub(super) const fn tag(self) -> GroupTag {
+    pub(crate) const fn tag(self) -> GroupTag {
         self.0
     }
 
     /// The start of its head keys, and of the keys of its parts.
-    pub(super) fn prefix(self) -> Key {
+    pub(crate) fn prefix(self) -> Key {
         hex_key(&[&self.0])
     }
 }

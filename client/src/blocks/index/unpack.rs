@@ -6,8 +6,10 @@
 //! A derived manifest needs no proof of its head. The signed key of each part contains a hash of the head's key and
 //! version, and a block load checks that the parts fill its buffers.
 
-use super::key::Group;
-use crate::{CallError, Key, error::untrusted, read::resolve::runs::LeasedRuns, session::control::Control};
+use crate::{
+    CallError, Key, blocks::values::key::Group, error::untrusted, read::resolve::runs::LeasedRuns,
+    session::control::Control,
+};
 use bytes::Bytes;
 use quarry_wire::{
     ids::NamespaceId,
@@ -18,19 +20,19 @@ use std::{ops::Range, time::Duration};
 use tokio::time::Instant;
 
 /// The reply of one shard.
-pub(super) struct PackedReply<'a> {
+pub(crate) struct PackedReply<'a> {
     /// The indices of the request's keys among all keys.
-    pub(super) indices: &'a [usize],
-    pub(super) bytes: Bytes,
+    pub(crate) indices: &'a [usize],
+    pub(crate) bytes: Bytes,
     /// From the request to the end of the lease, on the boot clock.
-    pub(super) lease: Range<Duration>,
+    pub(crate) lease: Range<Duration>,
     /// The number of the leader's revocation list.
-    pub(super) revocations: u64,
+    pub(crate) revocations: u64,
 }
 
 /// The block parts that a leader has added to the requested heads.
 #[derive(Default)]
-pub(super) struct AddedParts {
+pub(crate) struct AddedParts {
     /// By head, its derived manifest and the position of its first part.
     manifests: Vec<Option<(Manifest, usize)>>,
     /// By position, the keys of the heads and then those of the parts.
@@ -59,19 +61,19 @@ impl AddedParts {
     }
 
     /// The manifest of the head at this position, if its parts were added.
-    pub(super) fn manifest(&self, head: usize) -> Option<Manifest> {
+    pub(crate) fn manifest(&self, head: usize) -> Option<Manifest> {
         self.manifests.get(head)?.map(|(manifest, _)| manifest)
     }
 
     /// The position of the first part of `manifest` and the keys of all, if they were added for this head.
-    pub(super) fn parts(&self, head: usize, manifest: Manifest) -> Option<(usize, &[Key])> {
+    pub(crate) fn parts(&self, head: usize, manifest: Manifest) -> Option<(usize, &[Key])> {
         let (_, first) = self.manifests.get(head)?.filter(|(derived, _)| *derived == manifest)?;
         Some((first, &self.keys[first..first + manifest.parts()]))
     }
 }
 
 /// Joins the `replies` to a lookup of `keys`. In the result, a key's position is its index in `keys`.
-pub(super) async fn unpack(
+pub(crate) async fn unpack(
     control: &Control,
     namespace: NamespaceId,
     keys: &[Key],

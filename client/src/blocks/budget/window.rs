@@ -3,18 +3,20 @@
 //! A step waits here in order, before its budget starts. Transfers count KiB, and lookups count values. The window of
 //! transfers grows while they are fast, and returns to its smallest size when one is late or after a pause.
 
-use super::BlockError;
-use crate::limits::limiter::{Limiter, Share};
+use crate::{
+    blocks::BlockError,
+    limits::limiter::{Limiter, Share},
+};
 use parking_lot::Mutex;
 use std::{ops::RangeInclusive, time::Duration};
 use tokio::time::{Instant, timeout};
 
 /// The longest wait for room, in budgets.
-pub(super) const QUEUE_BUDGETS: u32 = 10;
+pub(crate) const QUEUE_BUDGETS: u32 = 10;
 /// A transfer is fast if it takes less than this fraction of its budget.
-pub(super) const FAST_DIVISOR: u32 = 4;
+pub(crate) const FAST_DIVISOR: u32 = 4;
 
-pub(super) struct Window {
+pub(crate) struct Window {
     /// The kind of its steps, for errors.
     what: &'static str,
     sizes: RangeInclusive<usize>,
@@ -25,21 +27,21 @@ pub(super) struct Window {
 }
 
 impl Window {
-    pub(super) fn new(what: &'static str, sizes: RangeInclusive<usize>, budget: Duration) -> Self {
+    pub(crate) fn new(what: &'static str, sizes: RangeInclusive<usize>, budget: Duration) -> Self {
         let limiter = Limiter::new(*sizes.start());
         Self { what, sizes, budget, limiter, confirmed_at: Mutex::new(Instant::now()) }
     }
 
-    pub(super) fn fixed(what: &'static str, size: usize, budget: Duration) -> Self {
+    pub(crate) fn fixed(what: &'static str, size: usize, budget: Duration) -> Self {
         Self::new(what, size..=size, budget)
     }
 
-    pub(super) fn free(&self) -> usize {
+    pub(crate) fn free(&self) -> usize {
         self.limiter.free()
     }
 
     /// Waits for room. A step that exceeds the smallest size takes only that much.
-    pub(super) async fn admit(&self, amount: usize) -> Result<Share<'_>, BlockError> {
+    pub(crate) async fn admit(&self, amount: usize) -> Result<Share<'_>, BlockError> {
         // The path may have become slower since it was last measured.
         if self.confirmed_at.lock().elapsed() > self.budget {
             self.shrink();
@@ -49,7 +51,7 @@ impl Window {
     }
 
     /// Adapts the size to a transfer that still has its room. A failure may be quick on any path, so it counts as late.
-    pub(super) fn record(&self, amount: usize, took: Duration, has_succeeded: bool) {
+    pub(crate) fn record(&self, amount: usize, took: Duration, has_succeeded: bool) {
         // A window that is half empty shows nothing about a larger one.
         let is_used = self.free() < self.limiter.limit() / 2;
         if !has_succeeded || took >= self.budget / FAST_DIVISOR {

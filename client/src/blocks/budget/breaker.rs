@@ -3,7 +3,7 @@
 //! `guard.rs` keeps one for lookups and one for stores. See `docs/internals/slow-nodes.md` for all rules about slow and
 //! failed nodes.
 
-use super::BlockError;
+use crate::blocks::BlockError;
 use parking_lot::Mutex;
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};

@@ -10,17 +10,22 @@
 //!
 //! `lookup.rs` runs a [`Search`], and locks the hits that it finds.
 
-use super::{
-    BlockError, Outcome,
-    guard::Guard,
-    heads::{self, Head},
-    hit::Hit,
-    index::{Access, Found, Index},
-    keeper::Kept,
-    key::Group,
-    pieces::piece_length,
+use crate::{
+    Key,
+    blocks::{
+        BlockError, Outcome,
+        budget::{guard::Guard, pieces::piece_length},
+        hits::hit::Hit,
+        index::{
+            find::{Access, Found, Index},
+            keeper::Kept,
+        },
+        values::{
+            heads::{self, Head},
+            key::Group,
+        },
+    },
 };
-use crate::Key;
 use quarry_wire::manifest::{MANIFEST_BYTES, Manifest};
 use std::sync::Arc;
 

@@ -4,19 +4,25 @@
 //! missed its blocks, a small job of whole blocks writes first, and inspects only the heads that turn out to exist.
 
 use super::{
-    BlockError, Outcome,
-    guard::{Guard, Route},
-    index::Index,
     inspect::{Need, inspect},
-    layout::{Values, whole_bytes_limit},
-    pieces::PIECE_BLOCKS,
-    uses::{Known, Uses},
     write::{Written, write},
 };
-use crate::{Key, Namespace, PutMode, write::Put};
+use crate::{
+    Key, Namespace, PutMode,
+    blocks::{
+        BlockError, Outcome,
+        budget::{
+            guard::{Guard, Route},
+            pieces::PIECE_BLOCKS,
+        },
+        index::find::Index,
+        uses::{prompts::Known, tracker::Uses},
+        values::layout::{Values, whole_bytes_limit},
+    },
+    write::Put,
+};
 use bytes::Bytes;
 use quarry_wire::manifest::Manifest;
-use std::sync::Arc;
 
 /// A job of up to this size starts before it knows that its blocks are missing. That wastes its slots if they exist.
 const EAGER_BYTES_MAX: usize = 8 << 20;
@@ -43,7 +49,7 @@ struct Job<'a> {
 
 /// Stores `blocks`. Only a timeout reveals congested links, so the job that meets it goes on in small slices. Otherwise
 /// engines that start together would all time out together, and store nothing.
-pub(super) async fn store(guard: &Guard, index: &Index, uses: &Arc<Uses>, blocks: Vec<(Key, Vec<Bytes>)>) -> Outcome {
+pub(crate) async fn store(guard: &Guard, index: &Index, uses: &Uses, blocks: Vec<(Key, Vec<Bytes>)>) -> Outcome {
     let was_congested = guard.congestion.limit_kib().is_some();
     let written_before = guard.written_bytes();
     let first = Box::pin(attempt(guard, index, uses, &blocks)).await;
@@ -58,7 +64,7 @@ pub(super) async fn store(guard: &Guard, index: &Index, uses: &Arc<Uses>, blocks
 }
 
 /// Writes the parts of the missing blocks, and then the heads of the complete ones.
-async fn attempt(guard: &Guard, index: &Index, uses: &Arc<Uses>, blocks: &[(Key, Vec<Bytes>)]) -> Outcome {
+async fn attempt(guard: &Guard, index: &Index, uses: &Uses, blocks: &[(Key, Vec<Bytes>)]) -> Outcome {
     let mut outcome = Outcome::misses(blocks.len());
     let Some(_turn) = outcome.check(guard.congestion.turn().await) else { return outcome };
     let keys: Vec<Key> = blocks.iter().map(|(key, _)| key.clone()).collect();

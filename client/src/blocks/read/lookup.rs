@@ -6,19 +6,21 @@
 //! The block client calls [`Finder`] for each lookup, and `load.rs` for blocks that are not locked. `search.rs` makes
 //! the calls.
 
-use super::{
-    BlockError, BlockOptions, Outcome,
-    guard::{Guard, Route},
-    hit::Hit,
-    index::{HIT_LEASE, Index},
-    late_pins::LatePins,
-    locks::Locks,
-    pieces::{Distinct, PIECE_BLOCKS, PIECE_VALUES},
-    search::Search,
-    uses::{Known, Uses},
-    window::Window,
+use super::search::Search;
+use crate::{
+    Key,
+    blocks::{
+        BlockError, BlockOptions, Outcome,
+        budget::{
+            guard::{Guard, Route},
+            pieces::{Distinct, PIECE_BLOCKS, PIECE_VALUES},
+            window::Window,
+        },
+        hits::{hit::Hit, late_pins::LatePins, locks::Locks},
+        index::find::{HIT_LEASE, Index},
+        uses::{prompts::Known, tracker::Uses},
+    },
 };
-use crate::Key;
 use parking_lot::Mutex;
 use quarry_wire::manifest::Manifest;
 use std::{
@@ -39,11 +41,11 @@ const VALUES_MIN: usize = WINDOW_VALUES / 16;
 const FIRST_VALUES_PER_BLOCK: usize = 16;
 
 /// Runs the lookups of one block client, and owns their locks.
-pub(super) struct Finder {
-    pub(super) index: Arc<Index>,
+pub(crate) struct Finder {
+    pub(crate) index: Arc<Index>,
     guard: Arc<Guard>,
     uses: Arc<Uses>,
-    pub(super) locks: Arc<Mutex<Locks>>,
+    pub(crate) locks: Arc<Mutex<Locks>>,
     lock_ttl: Duration,
     lease_hits: bool,
     late_pins: LatePins,
@@ -54,7 +56,7 @@ pub(super) struct Finder {
 }
 
 impl Finder {
-    pub(super) fn new(index: Arc<Index>, guard: Arc<Guard>, uses: Arc<Uses>, options: &BlockOptions) -> Self {
+    pub(crate) fn new(index: Arc<Index>, guard: Arc<Guard>, uses: Arc<Uses>, options: &BlockOptions) -> Self {
         let BlockOptions { lock_ttl, lease_hits, .. } = *options;
         let late_pins = LatePins::start(Arc::clone(&index));
         let locks = Arc::default();
@@ -74,13 +76,13 @@ impl Finder {
     }
 
     /// Locks the blocks that exist, once for each time that `heads` names them.
-    pub(super) async fn lookup(&self, heads: Vec<Key>) -> Outcome {
+    pub(crate) async fn lookup(&self, heads: Vec<Key>) -> Outcome {
         let mut outcome = Outcome::misses(0);
         let distinct = Distinct::of(&heads);
         let found = self.find(&distinct, &mut outcome, |first, hits| self.lock(&distinct, first, hits)).await;
         outcome.ok = distinct.indices.iter().map(|index| found[*index].is_some()).collect();
 
-        // `uses.rs` remembers the hits before the first miss, to touch the prompt in order once the rest is stored.
+        // `Uses` remembers the hits before the first miss, to touch the prompt in order once the rest is stored.
         let as_existing = |(head, block): (&Key, &Option<Arc<Hit>>)| {
             Some(Known { head: head.clone(), manifest: block.as_ref()?.manifest })
         };
@@ -108,7 +110,7 @@ impl Finder {
     }
 
     /// Like [`Self::lookup`], for a load that holds the hits itself.
-    pub(super) async fn find_unlocked(&self, heads: &[Key], outcome: &mut Outcome) -> Vec<Option<Arc<Hit>>> {
+    pub(crate) async fn find_unlocked(&self, heads: &[Key], outcome: &mut Outcome) -> Vec<Option<Arc<Hit>>> {
         if heads.is_empty() {
             return Vec::new();
         }
@@ -203,7 +205,7 @@ impl Finder {
     }
 
     /// Ends all locks, also those whose pins are on their way.
-    pub(super) async fn unlock_all(&self) {
+    pub(crate) async fn unlock_all(&self) {
         *self.locks.lock() = Locks::default();
         self.late_pins.finish().await;
     }

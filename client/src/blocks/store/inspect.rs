@@ -1,13 +1,18 @@
-//! Finds out which blocks of a store job need to be written. `store.rs` writes them.
+//! Finds out which blocks of a store job need to be written. `job.rs` writes them.
 
-use super::{
-    BlockError,
-    guard::{Guard, Route},
-    heads::{self, Head},
-    index::{Access, Index},
-    pieces::piece_length,
+use crate::{
+    GetError, Key, PutMode, Version,
+    blocks::{
+        BlockError,
+        budget::{
+            guard::{Guard, Route},
+            pieces::piece_length,
+        },
+        index::find::{Access, Index},
+        values::heads::{self, Head},
+    },
+    read::resolve::cache::Resolved,
 };
-use crate::{GetError, Key, PutMode, Version, read::resolve::cache::Resolved};
 use quarry_wire::manifest::Manifest;
 
 /// Whether a block needs to be written.

@@ -9,7 +9,6 @@
 //! rules about slow and failed nodes.
 
 use super::{
-    BlockError, BlockKey,
     breaker::Breaker,
     congestion::Congestion,
     pieces::PIECE_VALUES,
@@ -18,6 +17,7 @@ use super::{
 };
 use crate::{
     Client, GetError, Key, Namespace, PutError, PutMode, Version,
+    blocks::{BlockError, BlockKey},
     read::resolve::cache::ValueLocation,
     session::paths::{Direction, Traffic},
     with_deadline,
@@ -32,7 +32,7 @@ use std::{
 use tokio::time::Instant;
 
 /// A transfer proceeds in slices of at most this size. Each has its own budget, so size alone fails no transfer.
-pub(super) const SLICE_KIB: usize = 32 << 10;
+pub(crate) const SLICE_KIB: usize = 32 << 10;
 /// A part counts as at least this size, which limits a slice to 1,024 parts.
 const PART_KIB_MIN: usize = 32;
 /// Data in flight per direction, until the path has proved fast. The client's `window_bytes` is the most.
@@ -47,7 +47,7 @@ const STORE_PROBE_PAUSE: Duration = Duration::from_secs(4);
 
 /// The kind of a job or step, by what it needs from the cluster. It is unrelated to the route of a rail.
 #[derive(Clone, Copy)]
-pub(super) enum Route {
+pub(crate) enum Route {
     /// The meta nodes.
     Lookup,
     /// The holders of pinned values, but no meta node.
@@ -57,36 +57,36 @@ pub(super) enum Route {
 }
 
 /// The block parts that are transferred within one budget.
-pub(super) struct Slice<T> {
+pub(crate) struct Slice<T> {
     /// The room that they take in the window.
     kib: usize,
-    pub(super) parts: Vec<T>,
+    pub(crate) parts: Vec<T>,
 }
 
 /// The result of a slice.
-pub(super) struct Transferred<T> {
-    pub(super) result: T,
+pub(crate) struct Transferred<T> {
+    pub(crate) result: T,
     /// Whether all its bytes have moved, so that its time shows the speed of the path.
-    pub(super) is_complete: bool,
+    pub(crate) is_complete: bool,
 }
 
-pub(super) struct Guard {
+pub(crate) struct Guard {
     client: Client,
     namespace: Namespace,
-    pub(super) budget: Duration,
+    pub(crate) budget: Duration,
     lookups: Breaker,
     stores: Breaker,
     load_window: Window,
     store_window: Window,
-    pub(super) congestion: Congestion,
+    pub(crate) congestion: Congestion,
     /// For the steps of stores that move no blocks. Lookups have their own window, because a request waits for them.
-    pub(super) inspections: Window,
+    pub(crate) inspections: Window,
     /// By [`Route`], whether the last large slice was fast.
     is_fast: [AtomicBool; 3],
 }
 
 impl Guard {
-    pub(super) fn new(client: Client, namespace: Namespace, budget: Duration) -> Self {
+    pub(crate) fn new(client: Client, namespace: Namespace, budget: Duration) -> Self {
         client.skip_silent_nodes(SILENCE_LIMIT_MAX.min(budget / 2));
         let window_kib = WINDOW_KIB_MIN..=WINDOW_KIB_MIN.max(client.shared().session.options.window_bytes >> 10);
         Self {
@@ -105,7 +105,7 @@ impl Guard {
     }
 
     /// Fails during an outage of `route`.
-    pub(super) fn check(&self, route: Route) -> Result<(), BlockError> {
+    pub(crate) fn check(&self, route: Route) -> Result<(), BlockError> {
         match route {
             Route::Load => Ok(()),
             Route::Lookup => self.lookups.check(),
@@ -116,7 +116,7 @@ impl Guard {
     /// Runs `step` within the budget, once `window` has room for `amount`.
     ///
     /// The step must report its own errors. The waiting steps then find the breaker open, and an outage costs one budget.
-    pub(super) async fn run<T>(
+    pub(crate) async fn run<T>(
         &self,
         route: Route,
         window: &Window,
@@ -134,7 +134,7 @@ impl Guard {
     ///
     /// Slices overlap, so that some move bytes while others wait for the meta nodes. On a path where a slice needs
     /// much of its budget, they run one after the other.
-    pub(super) async fn run_slices<S, T, F: Future<Output = Transferred<T>>>(
+    pub(crate) async fn run_slices<S, T, F: Future<Output = Transferred<T>>>(
         &self,
         route: Route,
         slices: Vec<Slice<S>>,
@@ -176,44 +176,44 @@ impl Guard {
     }
 
     /// The one-sided operations of the client that have failed so far.
-    pub(super) fn failed_transfers(&self) -> u64 {
+    pub(crate) fn failed_transfers(&self) -> u64 {
         self.client.shared().session.counters.failures.read()
     }
 
     /// The bytes that the client's one-sided writes have moved so far.
-    pub(super) fn written_bytes(&self) -> u64 {
+    pub(crate) fn written_bytes(&self) -> u64 {
         self.client.shared().session.counters.written_bytes.read()
     }
 
     /// Whether stores time out because the links are full, and not because of an outage. Probes also fail on full links,
     /// so a silent node is no outage if any write has completed since `written_before`.
-    pub(super) fn is_only_congested(&self, written_before: u64) -> bool {
+    pub(crate) fn is_only_congested(&self, written_before: u64) -> bool {
         self.congestion.limit_kib().is_some()
             && self.check(Route::Store).is_ok()
             && (self.written_bytes() > written_before || self.client.silent_nodes().is_empty())
     }
 
     /// Whether a value has a copy on a node that is not silent.
-    pub(super) fn is_reachable(&self, value: &ValueLocation) -> bool {
+    pub(crate) fn is_reachable(&self, value: &ValueLocation) -> bool {
         let silent = self.client.silent_nodes();
         value.copies.iter().any(|copy| !silent.contains_key(&copy.region.node))
     }
 
     /// Whether a value has a copy on a node that reads do not skip.
-    pub(super) fn is_readable(&self, value: &ValueLocation) -> bool {
+    pub(crate) fn is_readable(&self, value: &ValueLocation) -> bool {
         let paths = &self.client.shared().session.control.paths;
         value.copies.iter().any(|copy| !paths.skips(copy.region.node, Traffic::Transfer(Direction::Read)))
     }
 
     /// Returns the cause of an `error` in the current step: a stall of this process, if that explains it.
-    pub(super) fn explain(&self, error: impl Into<BlockError>) -> BlockError {
+    pub(crate) fn explain(&self, error: impl Into<BlockError>) -> BlockError {
         let failure = error.into();
         let stalled = stall::so_far();
         if failure.is_outage() && stalled >= self.budget / 2 { BlockError::Busy { stalled } } else { failure }
     }
 
     /// Reports a failed read of a manifest. An unreachable holder is no outage.
-    pub(super) fn report_manifest(&self, head: &Key, error: GetError) -> BlockError {
+    pub(crate) fn report_manifest(&self, head: &Key, error: GetError) -> BlockError {
         match error {
             GetError::Unreachable { .. } => self.explain(error),
             _ => self.report(slice::from_ref(head), error),
@@ -222,7 +222,7 @@ impl Guard {
 
     /// Reports a failed put that started at `began`. It is no outage if other values were stored, or if a path has failed
     /// since: later puts avoid that node.
-    pub(super) fn report_put(&self, began: Instant, others_stored: bool, error: PutError) -> BlockError {
+    pub(crate) fn report_put(&self, began: Instant, others_stored: bool, error: PutError) -> BlockError {
         let failure = self.explain(put_failure(&self.client, began, error));
         if !others_stored && !self.client.has_path_failed_since(began) {
             let client = self.client.clone();
@@ -233,13 +233,13 @@ impl Guard {
     }
 
     /// Deletes a damaged value in the background, so that it can be stored again. The shard would keep it while pinned.
-    pub(super) fn discard(&self, key: Key, version: Option<Version>) {
+    pub(crate) fn discard(&self, key: Key, version: Option<Version>) {
         let namespace = self.namespace.clone();
         tokio::spawn(async move { namespace.delete_with(key, version).await });
     }
 
     /// Reports the error of a call to the meta nodes for `keys`, and returns it.
-    pub(super) fn report(&self, keys: &[Key], error: impl Into<BlockError>) -> BlockError {
+    pub(crate) fn report(&self, keys: &[Key], error: impl Into<BlockError>) -> BlockError {
         let failure = self.explain(error);
         let namespace = self.namespace.clone();
         let keys = keys[..keys.len().min(PROBE_KEYS_MAX)].to_vec();
@@ -273,7 +273,7 @@ async fn probe_store(client: Client, namespace: Namespace) -> Result<(), BlockEr
 }
 
 /// Groups `parts` into slices, in order.
-pub(super) fn slices<T>(parts: Vec<T>, bytes: impl Fn(&T) -> usize) -> Vec<Slice<T>> {
+pub(crate) fn slices<T>(parts: Vec<T>, bytes: impl Fn(&T) -> usize) -> Vec<Slice<T>> {
     let mut slices: Vec<Slice<T>> = Vec::new();
     for part in parts {
         let kib = (bytes(&part) >> 10).max(PART_KIB_MIN);

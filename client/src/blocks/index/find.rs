@@ -9,14 +9,13 @@
 //! them a call of their own.
 
 use super::{
-    BlockError,
     keeper::{Keeper, Kept, PIN_MS, Piggyback, ShardPins},
-    key::Group,
     leaders::{self, Answer},
     unpack::{AddedParts, PackedReply, unpack},
 };
 use crate::{
     CallError, Key, Namespace, Pin,
+    blocks::{BlockError, values::key::Group},
     namespace::pins::{self, Described},
     read::resolve::{self, cache::Resolved, signatures::Checks},
     session::{Session, calls},
@@ -34,7 +33,7 @@ use tokio::time::Instant;
 
 /// The lease of a hit that is not pinned.
 const HIT_LEASE_MS: u32 = 2_000;
-pub(super) const HIT_LEASE: Duration = Duration::from_millis(HIT_LEASE_MS as u64);
+pub(crate) const HIT_LEASE: Duration = Duration::from_millis(HIT_LEASE_MS as u64);
 
 /// A leader ranks a call's values a millisecond higher for each key that follows. The next piece of a job is sent later,
 /// which would outrank them if it has few keys. So this many are added.
@@ -42,7 +41,7 @@ const NEXT_PIECE_KEYS: usize = 1_000;
 
 /// What a call does with the values that it finds.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Access {
+pub(crate) enum Access {
     /// Leases manifests, and pins the other values.
     PinHeads,
     /// Pins all values.
@@ -73,13 +72,13 @@ impl Access {
 }
 
 /// The values that a call has found.
-pub(super) struct Found {
+pub(crate) struct Found {
     /// The proven values, one per key. A value in the runs of `kept` is absent here.
-    pub(super) values: Vec<Resolved>,
-    pub(super) kept: Arc<Kept>,
-    pub(super) added: AddedParts,
+    pub(crate) values: Vec<Resolved>,
+    pub(crate) kept: Arc<Kept>,
+    pub(crate) added: AddedParts,
     /// The index of the first key that exists, but that its shard refused to pin because too much is pinned already.
-    pub(super) refused_from: Option<usize>,
+    pub(crate) refused_from: Option<usize>,
 }
 
 /// The keys of one request.
@@ -92,13 +91,13 @@ struct Batch<'a> {
     piggyback: Piggyback<'a>,
 }
 
-pub(super) struct Index {
-    pub(super) namespace: Namespace,
+pub(crate) struct Index {
+    pub(crate) namespace: Namespace,
     keeper: Arc<Keeper>,
 }
 
 impl Index {
-    pub(super) fn new(namespace: Namespace) -> Self {
+    pub(crate) fn new(namespace: Namespace) -> Self {
         let keeper = Keeper::start(&namespace.shared().session, namespace.info().id);
         Self { namespace, keeper }
     }
@@ -108,14 +107,14 @@ impl Index {
     }
 
     /// Reports a lookup's result for the cluster's metrics.
-    pub(super) fn count(&self, blocks: usize, hits: usize) {
+    pub(crate) fn count(&self, blocks: usize, hits: usize) {
         self.keeper.count(blocks, hits);
     }
 
     /// Finds `keys`, and starts again if a restore changes the number of shards meanwhile.
     ///
     /// About `later` values of the same prompt follow in further pieces. Eviction takes those first.
-    pub(super) async fn find(&self, keys: &[Key], later: usize, access: Access) -> Result<Found, BlockError> {
+    pub(crate) async fn find(&self, keys: &[Key], later: usize, access: Access) -> Result<Found, BlockError> {
         let session = self.session();
         let deadline = session.deadline()?;
         loop {

@@ -6,8 +6,11 @@
 //!
 //! Writers may choose differently for one key. A reader tells a manifest from a whole block by its length.
 
-use super::{BlockError, Group};
-use crate::{Key, PutItem, PutMode, Version, write::Put};
+use crate::{
+    Key, PutItem, PutMode, Version,
+    blocks::{BlockError, Group},
+    write::Put,
+};
 use bytes::Bytes;
 use quarry_wire::{
     limits::extent_bytes,
@@ -24,7 +27,7 @@ pub const WHOLE_BYTES: usize = 4 << 20;
 const EXTENT_DIVISOR: u64 = 16;
 
 /// The size below which buffers are joined, given the smallest region and the limit of congested links.
-pub(super) fn whole_bytes_limit(region_bytes: u64, limit_kib: Option<usize>) -> usize {
+pub(crate) fn whole_bytes_limit(region_bytes: u64, limit_kib: Option<usize>) -> usize {
     let by_extent = usize::try_from(extent_bytes(region_bytes) / EXTENT_DIVISOR).expect("an extent fits in memory");
     // A value must arrive within one budget, whereas parts can take several.
     let by_link = limit_kib.map_or(WHOLE_BYTES, |kib| kib << 10);
@@ -44,17 +47,17 @@ pub fn check_block(lengths: impl IntoIterator<Item = usize>) -> Result<(), Block
 }
 
 /// The values that store one block.
-pub(super) struct Values {
+pub(crate) struct Values {
     /// The keys of the parts follow from its version.
-    pub(super) head: Put,
+    pub(crate) head: Put,
     /// Absent for a whole block.
-    pub(super) manifest: Option<Manifest>,
-    pub(super) parts: Vec<PutItem>,
+    pub(crate) manifest: Option<Manifest>,
+    pub(crate) parts: Vec<PutItem>,
 }
 
 impl Values {
     /// `version` must be used for no other block.
-    pub(super) fn new(
+    pub(crate) fn new(
         key: Key,
         version: Version,
         buffers: Vec<Bytes>,
@@ -77,7 +80,7 @@ impl Values {
     }
 
     /// The key and the length of each value.
-    pub(super) fn lengths(&self) -> impl Iterator<Item = (&Key, usize)> {
+    pub(crate) fn lengths(&self) -> impl Iterator<Item = (&Key, usize)> {
         self.parts.iter().map(|part| (&part.key, part.bytes.len())).chain([(&self.head.key, self.head.payload.len())])
     }
 }

@@ -1,21 +1,21 @@
 //! The blocks that lookups have reported and that the engine has not unlocked yet.
 //!
-//! `lookup.rs` locks each hit here, and a block load takes it from here. A lock that the engine forgets expires.
+//! `read/lookup.rs` locks each hit here, and a block load takes it from here. A lock that the engine forgets expires.
 //!
 //! An unlock names no group, so locks are indexed by the block's name. If a key without a group matches locks in several
 //! groups, none of them ends early: all stay until the name has had as many unlocks as lookups.
 
-use super::{
-    hit::Hit,
-    key::{BlockKey, NameHash, name_hash},
+use super::hit::Hit;
+use crate::{
+    Key,
+    blocks::values::key::{BlockKey, NameHash, name_hash},
 };
-use crate::Key;
 use std::{collections::HashMap, mem, sync::Arc};
 use tokio::time::Instant;
 
 /// Locks by name. A pin is released when its last lock and its last load have ended.
 #[derive(Default)]
-pub(super) struct Locks(HashMap<NameHash, Name>);
+pub(crate) struct Locks(HashMap<NameHash, Name>);
 
 /// The locks of one name.
 #[derive(Default)]
@@ -37,7 +37,7 @@ struct Lock {
 impl Locks {
     /// Locks `hit`, and returns the hit that the lock holds now. A new hit replaces the old one, unless it only leases
     /// the same block. The old hit then stays, because earlier lookups may rely on its pin.
-    pub(super) fn lock(&mut self, head: Key, hit: Arc<Hit>, times: usize, expires: Instant) -> &Arc<Hit> {
+    pub(crate) fn lock(&mut self, head: Key, hit: Arc<Hit>, times: usize, expires: Instant) -> &Arc<Hit> {
         let locks = &mut self.0.entry(*name_hash(&head)).or_default().locks;
         let index = locks.iter().position(|lock| lock.head == head).unwrap_or_else(|| {
             // Nearly every name has one lock, and a plain push would make room for four.
@@ -58,12 +58,12 @@ impl Locks {
 
     /// Whether `head` is locked with a pin that cannot serve `hit`: the block has been moved or stored again, or the
     /// pin's renewals have failed, so that it ends before the lease.
-    pub(super) fn has_other_pin(&self, head: &Key, hit: &Hit) -> bool {
+    pub(crate) fn has_other_pin(&self, head: &Key, hit: &Hit) -> bool {
         let Some(Lock { block, .. }) = self.find(head) else { return false };
         !block.is_leased() && (block.kept().end() < hit.kept().end() || !block.is_same(hit))
     }
 
-    pub(super) fn unlock(&mut self, key: &BlockKey) {
+    pub(crate) fn unlock(&mut self, key: &BlockKey) {
         let Some(name) = self.0.get_mut(name_hash(&key.head)) else { return };
         if key.is_plain {
             name.unassigned += 1;
@@ -75,15 +75,15 @@ impl Locks {
         }
     }
 
-    pub(super) fn get(&self, head: &Key) -> Option<Arc<Hit>> {
+    pub(crate) fn get(&self, head: &Key) -> Option<Arc<Hit>> {
         self.find(head).map(|lock| Arc::clone(&lock.block))
     }
 
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.0.values().map(|name| name.locks.len()).sum()
     }
 
-    pub(super) fn expire(&mut self, now: Instant) {
+    pub(crate) fn expire(&mut self, now: Instant) {
         self.0.retain(|_, name| {
             for lock in name.locks.iter_mut().filter(|lock| lock.expires <= now) {
                 // The unassigned unlocks may have been this lock's, so they must not end another.

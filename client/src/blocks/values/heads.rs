@@ -10,7 +10,7 @@ use quarry_wire::manifest::{MANIFEST_BYTES, Manifest};
 use std::sync::Arc;
 
 /// What a head key holds.
-pub(super) enum Head {
+pub(crate) enum Head {
     Absent,
     /// A whole block, or the manifest of one whose parts may be gone.
     Block(Version, Option<Manifest>),
@@ -21,7 +21,7 @@ pub(super) enum Head {
 }
 
 /// Returns one entry per key. `values` must be leased or pinned.
-pub(super) async fn read(
+pub(crate) async fn read(
     namespace: &Namespace,
     keys: &[Key],
     values: Vec<Resolved>,

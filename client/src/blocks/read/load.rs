@@ -3,22 +3,24 @@
 //! The block client calls [`load`]. A block counts as loaded only if all its parts have arrived. A whole block
 //! is a single part, which fills all its buffers.
 
-use super::{
-    BlockError, Outcome,
-    guard::{Guard, Route, Transferred, slices},
-    hit::Hit,
-    index::Index,
-    late_pins,
-    layout::PART_BYTES,
-    lookup::Finder,
+use super::lookup::Finder;
+use crate::{
+    Buffer, GetError, Key,
+    blocks::{
+        BlockError, Outcome,
+        budget::guard::{Guard, Route, Transferred, slices},
+        hits::{hit::Hit, late_pins},
+        index::find::Index,
+        values::layout::PART_BYTES,
+    },
+    read::scatter::Scatter,
 };
-use crate::{Buffer, GetError, Key, read::scatter::Scatter};
 use futures::future::join_all;
 use parking_lot::Mutex;
 use std::{ops::Range, sync::Arc};
 
 /// The caller's buffers, cut to at most [`PART_BYTES`] each.
-pub(super) struct Targets {
+pub(crate) struct Targets {
     /// By block. A buffer is absent while it is being filled.
     buffers: Vec<Vec<Option<Buffer>>>,
     /// By block, into how many each of the caller's buffers was cut.
@@ -26,7 +28,7 @@ pub(super) struct Targets {
 }
 
 impl Targets {
-    pub(super) fn new(blocks: Vec<Vec<Buffer>>) -> Self {
+    pub(crate) fn new(blocks: Vec<Vec<Buffer>>) -> Self {
         let counts = |block: &Vec<Buffer>| block.iter().map(|buffer| buffer.len().div_ceil(PART_BYTES)).collect();
         let cut = |block: Vec<Buffer>| {
             let mut parts = Vec::with_capacity(block.len());
@@ -54,7 +56,7 @@ impl Targets {
         }
     }
 
-    pub(super) fn into_buffers(self) -> Vec<Vec<Buffer>> {
+    pub(crate) fn into_buffers(self) -> Vec<Vec<Buffer>> {
         let join = |(parts, counts): (Vec<Option<Buffer>>, Vec<usize>)| {
             let mut parts = parts.into_iter().flatten();
             counts.into_iter().filter_map(|count| parts.by_ref().take(count).reduce(Buffer::join)).collect()
@@ -80,7 +82,7 @@ impl Part {
 }
 
 /// Loads the blocks of `heads`. Those without an entry in `locked` are looked up first.
-pub(super) async fn load(
+pub(crate) async fn load(
     guard: &Guard,
     finder: &Finder,
     heads: Vec<Key>,

@@ -2,7 +2,7 @@
 //!
 //! A request that gets no reply in such a shared call is sent alone, and so finds its leader or learns of its refusal.
 //!
-//! `index.rs` builds the requests, calls [`send`], and verifies the answers.
+//! `find.rs` builds the requests, calls [`send`], and verifies the answers.
 
 use crate::{CallError, error::untrusted, session::Session};
 use futures::future::join_all;

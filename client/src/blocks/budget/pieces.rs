@@ -6,14 +6,14 @@ use crate::Key;
 use std::collections::HashMap;
 
 /// The most blocks in a piece. If each has up to three parts, a single call still finds all their values.
-pub(super) const PIECE_BLOCKS: usize = quarry_wire::limits::KEYS_PER_CALL_MAX / 2;
+pub(crate) const PIECE_BLOCKS: usize = quarry_wire::limits::KEYS_PER_CALL_MAX / 2;
 /// The most values in a piece.
-pub(super) const PIECE_VALUES: usize = quarry_wire::runs::POSITIONS_MAX;
+pub(crate) const PIECE_VALUES: usize = quarry_wire::runs::POSITIONS_MAX;
 // The largest block must fit a piece, or its job would never advance.
 const _: () = assert!(PIECE_VALUES > quarry_wire::manifest::PARTS_MAX as usize);
 
 /// The number of leading blocks that form a piece, given the number of `values` of each.
-pub(super) fn piece_length(values: impl IntoIterator<Item = usize>) -> usize {
+pub(crate) fn piece_length(values: impl IntoIterator<Item = usize>) -> usize {
     let mut length = 0;
     let mut total = 0;
     for values in values.into_iter().take(PIECE_BLOCKS) {
@@ -27,17 +27,17 @@ pub(super) fn piece_length(values: impl IntoIterator<Item = usize>) -> usize {
 }
 
 /// The keys of a job without repetitions.
-pub(super) struct Distinct {
+pub(crate) struct Distinct {
     /// In the order of their first occurrence.
-    pub(super) keys: Vec<Key>,
+    pub(crate) keys: Vec<Key>,
     /// How often the job names each of `keys`.
-    pub(super) counts: Vec<usize>,
+    pub(crate) counts: Vec<usize>,
     /// For each key of the job, its index in `keys`.
-    pub(super) indices: Vec<usize>,
+    pub(crate) indices: Vec<usize>,
 }
 
 impl Distinct {
-    pub(super) fn of(all: &[Key]) -> Self {
+    pub(crate) fn of(all: &[Key]) -> Self {
         let mut distinct = Self { keys: Vec::new(), counts: Vec::new(), indices: Vec::with_capacity(all.len()) };
         let mut seen = HashMap::with_capacity(all.len().min(PIECE_BLOCKS));
         for key in all {
