@@ -1,4 +1,4 @@
-//! Tells data nodes about reads that have used much of their time, so that the readers of pages yield (decision 0105).
+//! Tells data nodes about reads that have used much of their time, so that the readers of pages yield (decision 0086).
 //!
 //! A node does not see one-sided reads. Quick reads send nothing, so fast networks pay for no report.
 
