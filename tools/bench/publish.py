@@ -26,8 +26,8 @@ from harness.waits import TIMEOUT
 
 T = TypeVar("T")
 NAMESPACE, ROUNDS, SERVERS, VERSIONS = "models", 7, 12, 200
-# Layers and width, for about 390, 24 and 3 MiB.
-LARGE, SMALL, TINY = (12, 1024), (12, 256), (6, 128)
+# Layers and width, for about 400, 100, 25 and 3 MiB.
+LARGE, MEDIUM, SMALL, TINY = (12, 1024), (12, 512), (12, 256), (6, 128)
 Size = tuple[int, int]
 
 
@@ -179,15 +179,25 @@ def on_host() -> None:
 def with_servers() -> None:
     start(nodes=SERVERS, region_mib=256, mbit=100, copies=1)
     trainer, servers = Hosts([FIRST_CLIENT]), Hosts(range(FIRST_NODE, FIRST_NODE + SERVERS))
-    [mib] = trainer.run(size_mib, SMALL)
-    for version in range(4):
-        published = trainer.seconds(publish, SMALL)
-        every, one = servers.seconds(read, SMALL), servers.seconds(read, SMALL, count=1)
-        report(case="servers", version=version, mib=mib, publish_seconds=published, one_seconds=one, all_seconds=every)
+    for version, size in enumerate([MEDIUM] * 3 + [SMALL] * 3):
+        [mib] = trainer.run(size_mib, size)
+        published = trainer.seconds(publish, size)
+        before = counters()
+        every = servers.seconds(read, size)
+        sent = [it.sent - before[host].sent for host, it in counters().items() if FIRST_NODE <= host < FIRST_CLIENT]
+        report(
+            case="servers",
+            version=version,
+            mib=mib,
+            publish_seconds=published,
+            one_seconds=servers.seconds(read, size, count=1),
+            all_seconds=every,
+            busiest_of_mean=max(sent) / statistics.mean(sent),
+        )
     servers.processes = trainer.processes + servers.processes
     for joined in [process.submit(join_gloo, rank) for rank, process in enumerate(servers.processes)]:
         joined.result(TIMEOUT)
-    report(case="gloo", all_seconds=min(servers.seconds(broadcast, round(mib)) for _ in range(2)))
+    report(case="gloo", mib=mib, all_seconds=min(servers.seconds(broadcast, round(mib)) for _ in range(2)))
 
 
 def over_versions() -> None:

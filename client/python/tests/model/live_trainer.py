@@ -4,6 +4,7 @@ Once the file `FOLDER/go-STEP` exists, they train and publish that step, and exp
 """
 
 import itertools
+import os
 import shutil
 import sys
 import time
@@ -18,6 +19,7 @@ import quarry_store
 
 
 def train(folder: Path) -> None:
+    launcher = os.getppid()
     dist.init_process_group("gloo")
     model = AutoModelForCausalLM.from_pretrained(folder / "base", dtype=torch.float32)
     fully_shard(model, mesh=dist.init_device_mesh("cpu", (2,)))
@@ -26,6 +28,9 @@ def train(folder: Path) -> None:
     print("trainer ready", flush=True)
     for step in itertools.count(1):
         while not (folder / f"go-{step}").exists():
+            # torchrun gives each rank a session of its own, which outlives a killed launcher.
+            if os.getppid() != launcher:
+                return
             time.sleep(0.05)
         tokens = torch.randint(1000, (1, 16))
         model(tokens, labels=tokens).loss.backward()
