@@ -241,7 +241,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "Copies of shard {{ $labels.shard }} of {{ $labels.cluster }} were damaged"
-          description: "{{ $value | humanize }} copies failed their check within an hour: memory or a card is failing."
+          description: "{{ $value | humanize }} copies failed their check within an hour: memory or a NIC is failing."
           runbook_url: docs/operate/alerts.md#quarrydamagedcopies
       - alert: QuarryDurableValuesLost
         expr: "sum by (cluster) (max by (cluster, shard) (quarry_meta_durable_values{state=\"lost\"})) > 0"

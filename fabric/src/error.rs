@@ -17,11 +17,11 @@ pub enum FabricError {
     #[error("libfabric cannot be loaded: {why}; install libfabric 1.17 or newer (Debian: apt install libfabric1)")]
     LibraryMissing { why: String },
     /// The bundled library cannot load the host's libraries for RDMA cards.
-    #[error("RDMA cards need rdma-core 28 or newer (Debian: apt install ibverbs-providers librdmacm1): {why}")]
+    #[error("RDMA NICs need rdma-core 28 or newer (Debian: apt install ibverbs-providers librdmacm1): {why}")]
     NoRdmaCore { why: String },
     /// The provider found no usable RDMA card.
     #[error(
-        "libfabric finds no card for the provider `{name}` on this host: check the output of ibv_devices, install the card's driver (Debian: apt \
+        "libfabric finds no NIC for the provider `{name}` on this host: check the output of ibv_devices, install the NIC's driver (Debian: apt \
          install ibverbs-providers), and let this process open /dev/infiniband"
     )]
     NoCard { name: String },
@@ -30,7 +30,7 @@ pub enum FabricError {
     LibraryTooOld { found: String },
     /// The provider's memory keys or endpoints cannot provide this crate's guarantees.
     #[error(
-        "the libfabric provider `{name}` cannot be used: {why}; use `verbs;ofi_rxm` on cards that have it, or `tcp`"
+        "the libfabric provider `{name}` cannot be used: {why}; use `verbs;ofi_rxm` on NICs that have it, or `tcp`"
     )]
     ProviderUnsupported { name: String, why: &'static str },
     /// The provider has a bug that later versions fix.
@@ -47,7 +47,7 @@ pub enum FabricError {
     RegistrationCache { name: String, found: String },
     /// An environment variable has a value that this crate cannot work with.
     #[error(
-        "libfabric needs the environment variable {variable}={needed} on an RDMA card, found {found}: otherwise {why}"
+        "libfabric needs the environment variable {variable}={needed} on an RDMA NIC, found {found}: otherwise {why}"
     )]
     UnsafeSetting { variable: &'static str, needed: &'static str, found: String, why: &'static str },
     /// A setting differs from a peer's, so the peer would reject every connection.
@@ -61,14 +61,14 @@ pub enum FabricError {
     CongestionControl { name: String, why: String, allowed: String },
     /// An RDMA card cannot pin more memory for this process.
     #[error(
-        "the RDMA card must lock {} MiB for this process, but its limit is {} KiB: raise the limit (ulimit -l, LimitMEMLOCK in a systemd unit)",
+        "the RDMA NIC must lock {} MiB for this process, but its limit is {} KiB: raise the limit (ulimit -l, LimitMEMLOCK in a systemd unit)",
         needed.div_ceil(1 << 20),
         limit >> 10
     )]
     LockLimit { needed: u64, limit: u64 },
     /// No RDMA card has the address.
     #[error(
-        "no RDMA card of this host has the address {ip}: bind to the address of a card's network interface (rdma link lists them)"
+        "no RDMA NIC of this host has the address {ip}: bind to the address of a NIC's network interface (rdma link lists them)"
     )]
     NotACardAddress { ip: IpAddr },
     /// The provider name contains a NUL byte.

@@ -181,5 +181,5 @@ fn explain(error: io::Error) -> io::Error {
         io::ErrorKind::QuotaExceeded => "the disk quota is used up",
         _ => return error,
     };
-    io::Error::new(error.kind(), format!("{full}: make room, then try again"))
+    io::Error::new(error.kind(), format!("{full}: free some space, then try again"))
 }

@@ -41,7 +41,7 @@ async fn a_full_namespace_is_refused_but_keeps_its_reads_its_deletes_and_its_nei
     assert!(stored >= 500 && cause.contains("the metadata budget"), "{stored}: {cause}");
     put_all(&modest, 0..10, BYTES).await;
     let health = cluster.raft_admin(&["health"]).await.stdout;
-    assert!(health.contains("there is no room for more in"), "{health}");
+    assert!(health.contains("there is no capacity for more in"), "{health}");
 
     crash(&mut cluster).await;
     for number in (0..stored).step_by(100) {

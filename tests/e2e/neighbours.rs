@@ -68,7 +68,7 @@ async fn sparse_pins_stop_once_a_neighbour_lacks_room_and_health_names_their_nam
     let key = [Key::new("small").unwrap()];
     // The client repeats a refused pin every second until its deadline.
     match with_deadline(Instant::now() + Duration::from_secs(3), greedy.pin(&key, PIN_MAX)).await {
-        Err(PinError::TooMany { resource, .. }) => assert!(resource.contains("another namespace lacks room")),
+        Err(PinError::TooMany { resource, .. }) => assert!(resource.contains("another namespace lacks capacity")),
         other => panic!("{:?}", other.map(drop)),
     }
 

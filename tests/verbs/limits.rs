@@ -42,7 +42,7 @@ async fn a_data_node_checks_its_lock_limit_and_address_at_the_start() {
     let start =
         format!("quarry datanode --config {}/config.toml", unstarted.member_dir(Member::Data(NODE.0)).display());
     let limited = format!("{} {start} --set fabric.bind={}", with_lock_limit(264), NODE_IPS[0]);
-    for (script, cause) in [(limited, "ulimit -l"), (start, "no RDMA card of this host has the address 127.0.0.1")] {
+    for (script, cause) in [(limited, "ulimit -l"), (start, "no RDMA NIC of this host has the address 127.0.0.1")] {
         let error = shell(&unstarted.cluster_file(), &script).await.expect_failure();
         assert!(error.contains(cause), "{error}");
     }

@@ -30,7 +30,7 @@ class Stat:
     crc32c: int
     """The CRC-32C of its bytes."""
     state: Literal["present", "loading", "waiting", "lost"]
-    """A present or loading value can be read. The holders of a waiting one are away, and a lost one has none."""
+    """A present or loading value can be read. The holders of a waiting one are unreachable, and a lost one has none."""
     resident: list[int]
     """The data nodes that have a copy in memory."""
     journaled: list[int]
@@ -76,7 +76,7 @@ def put(
     """Stores the bytes of `data` and returns their version.
 
     An existing key raises `AlreadyExistsError`, unless `replace` is set. `if_version` replaces only that version, and
-    otherwise raises `ConflictError`. A put that finds no room raises `NoSpaceError`. After `IndeterminateError`, the
+    otherwise raises `ConflictError`. A put that finds no space raises `NoSpaceError`. After `IndeterminateError`, the
     key has either the old value or the new one.
 
     A value must be smaller than 64 MiB, and than a sixteenth of a data node's region. Store larger data in `Objects`.
@@ -195,7 +195,7 @@ class Namespace(_Base):
         return Pin(self._pin(keys, ttl, timeout).wait())
 
     def list(self, prefix: Key = "", *, timeout: float | None = None) -> Iterator[str]:
-        """Yields the keys that start with `prefix`, in byte order. `timeout` applies to each page of 4,096 keys.
+        """Yields the keys that start with `prefix`, in byte order. `timeout` applies to each batch of 4,096 keys.
 
         Bytes that are not UTF-8 appear as surrogate escapes, as in `os.listdir`. All calls accept such keys.
         """

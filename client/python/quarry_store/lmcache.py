@@ -73,7 +73,7 @@ class QuarryL2Adapter(L2AdapterInterface):
         self._repairs: Repairs | None = None
         if server is None:
             _logger.warning(
-                "Quarry's adapter cannot find LMCache's storage manager, so hits do not wait for room in L1, and lost "
+                "Quarry's adapter cannot find LMCache's storage manager, so hits do not wait for space in L1, and lost "
                 "chunks are not stored again."
             )
         else:

@@ -34,7 +34,7 @@ _logger = logging.getLogger("quarry_store.keys")
 
 
 class QuarryConnector(OffloadingConnector):
-    """Shares the KV cache of vLLM servers. The scheduler looks chunks up, and each rank loads and stores its part."""
+    """Shares the KV cache of vLLM servers. The scheduler looks chunks up, and each rank loads and stores its slice."""
 
     def __init__(self, vllm_config: Any, role: Any, kv_cache_config: Any) -> None:
         show_log()

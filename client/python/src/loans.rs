@@ -108,8 +108,8 @@ async fn pin_or_warn(buffers: &Buffers) {
         tracing::warn!(
             pool_mib = buffers.capacity().div_ceil(1 << 20),
             %error,
-            "the engine's pool could not be registered with the RDMA card, so loads and stores may be slow or miss: \
-             allow locked memory for the whole pool on each card (ulimit -l, LimitMEMLOCK), or make the pool smaller"
+            "the engine's pool could not be registered with the RDMA NIC, so loads and stores may be slow or miss: \
+             allow locked memory for the whole pool on each NIC (ulimit -l, LimitMEMLOCK), or make the pool smaller"
         );
     }
 }

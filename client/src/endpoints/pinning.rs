@@ -69,7 +69,7 @@ impl Endpoints {
         };
         let pinned = timeout(limit, join_all(cards.into_iter().map(pin))).await.map_err(|_| FabricError::System {
             call: "pinning memory",
-            text: format!("the card has not finished after {} s", limit.as_secs()),
+            text: format!("the NIC has not finished after {} s", limit.as_secs()),
             hint: "",
         })?;
         pinned.into_iter().map(|it| it.unwrap_or(Err(FabricError::Closed { what: "runtime" }))).collect()

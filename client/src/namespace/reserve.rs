@@ -133,7 +133,7 @@ pub(crate) async fn reserve_many(
     let memory = if end == 0 {
         None
     } else {
-        let timed_out = |_| PutError::Deadline { last: "waiting for room in the window".to_owned() };
+        let timed_out = |_| PutError::Deadline { last: "waiting for space in the window".to_owned() };
         let span = timeout_at(deadline, window.take(end)).await.map_err(timed_out)??;
         Some(SoleSpan::from(span))
     };

@@ -189,7 +189,7 @@ pub(crate) fn final_error(error: Option<CopyError>) -> GetError {
         Some(CopyError::Unreachable { node, last }) => GetError::Unreachable { node, last },
         Some(CopyError::Local(error)) => GetError::Fabric(*error),
         Some(CopyError::LeaseExpired) => timed_out("the lease ended before the bytes were checked"),
-        Some(CopyError::WindowFull) => timed_out("waiting for room in the window"),
+        Some(CopyError::WindowFull) => timed_out("waiting for space in the window"),
         Some(CopyError::NotResident) => GetError::NotResident,
         Some(CopyError::Missing { node }) => {
             GetError::Unreachable { node, last: "its journal has no intact copy".to_owned() }

@@ -68,7 +68,7 @@ impl Writer {
         payload_bytes: usize,
         deadline: Instant,
     ) -> Result<PageFrame, PutError> {
-        let timed_out = |_| PutError::Deadline { last: "waiting for room in the window".to_owned() };
+        let timed_out = |_| PutError::Deadline { last: "waiting for space in the window".to_owned() };
         let memory = timeout_at(deadline, self.window.take(slot_bytes(payload_bytes) as usize));
         let memory = memory.await.map_err(timed_out)??.into();
         let start = header_bytes(key.as_bytes().len());

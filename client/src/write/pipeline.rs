@@ -294,7 +294,7 @@ impl PutPipeline<'_> {
     ) -> Result<(Frames, OwnedSemaphorePermit), PutError> {
         let began = Instant::now();
         let slot_size = self.pool.key.slot_size as usize;
-        let timed_out = || PutError::Deadline { last: "waiting for room in the window".to_owned() };
+        let timed_out = || PutError::Deadline { last: "waiting for space in the window".to_owned() };
         let permits = u32::try_from((values.len() * slot_size / PERMIT_BYTES).min(PERMITS))
             .expect("the permit count fits in a u32");
         let permit = timeout_at(self.deadline, Arc::clone(budget).acquire_many_owned(permits));

@@ -8,7 +8,7 @@ use std::io;
 #[non_exhaustive]
 pub enum JournalError {
     /// The journal or its file system is full.
-    #[error("the journal has no room for {wanted_bytes} bytes: {free_bytes} are free")]
+    #[error("the journal has no space for {wanted_bytes} bytes: {free_bytes} are free")]
     NoSpace {
         /// The bytes requested.
         wanted_bytes: u64,

@@ -37,7 +37,7 @@ pub fn check_room_for_encryption(disk: Arc<dyn Disk>, capacity_bytes: u64, keys:
     }
     let remedy = remedies.join(" and ");
     Err(JournalError::Unusable(format!(
-        "encryption would grow its pages to {grown_bytes} bytes, but it has room for {usable_bytes}; nothing was \
+        "encryption would grow its pages to {grown_bytes} bytes, but its capacity is {usable_bytes}; nothing was \
          changed: {remedy}, or start without [encryption] and delete values"
     )))
 }

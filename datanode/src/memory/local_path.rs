@@ -16,7 +16,7 @@ pub(crate) struct LocalPath(Result<Arc<PipeServer>, String>);
 
 impl Default for LocalPath {
     fn default() -> Self {
-        Self(Err("the node has an RDMA card, which moves bytes without the processor".to_owned()))
+        Self(Err("the node has an RDMA NIC, which moves bytes without the processor".to_owned()))
     }
 }
 

@@ -117,11 +117,11 @@ encryption:
 # InfiniBand or RoCE, through the host's network. This is untested on real hardware.
 rdma:
   enabled: false
-  # The cards' subnets or interfaces, such as [10.1.0.0/16].
+  # The NICs' subnets or interfaces, such as [10.1.0.0/16].
   rails: []
   # The machines' own subnets, which the meta nodes admit, such as [10.0.0.0/16].
   hostSubnets: []
-  # The name under which your device plugin offers the cards.
+  # The name under which your device plugin offers the NICs.
   resource: rdma/hca
 
 # Lets engines reach the data node on their machine through pipes. It trusts them with that node's memory.

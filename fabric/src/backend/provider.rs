@@ -206,7 +206,7 @@ impl Provider {
             return error;
         }
         if (*call, *errno) == ("fi_enable", libc::EINVAL) {
-            *hint = "; the card may not have queues this long: start the process with FI_UNIVERSE_SIZE=64";
+            *hint = "; the NIC may not have queues this long: start the process with FI_UNIVERSE_SIZE=64";
             return error;
         }
         locked::shortage(self.endpoint_locked_bytes()).unwrap_or(error)

@@ -63,7 +63,7 @@ pub enum PipeError {
     #[error("this process runs neither as the node's user nor in its fabric.local_group")]
     OtherUser,
     /// The server has as many clients as it takes, or its user has no room for further pipes.
-    #[error("the node has no room for further pipes")]
+    #[error("the node has reached its limit of pipes")]
     Full,
     /// The other side does not know the secret.
     #[error("the process behind the socket is not the node")]

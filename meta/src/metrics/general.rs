@@ -56,7 +56,7 @@ pub fn describe_metrics() {
     describe_counter!(
         GRANTS_NEAR,
         Unit::Count,
-        "Grants with two holders in one zone or on one host, because no better separated nodes had room."
+        "Grants with two holders in one zone or on one host, because no better separated nodes had capacity."
     );
     describe_counter!(
         COMMITS,

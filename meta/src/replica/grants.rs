@@ -231,14 +231,14 @@ fn quota(request: &GrantRequest, state: &Shard, limit: u64, used: u64, needed: u
         text += "; it can never fit: raise the quota, or put a smaller value";
     } else if state.holds_objects(request.namespace) {
         text += if comes_back {
-            "; uploads make room"
+            "; uploads free capacity"
         } else {
             "; persist the objects that await an upload, or raise the quota"
         };
     } else if state.is_durable(request.namespace) || state.is_memory(request.namespace) {
-        text += if comes_back { "; open grants return their unused slots" } else { "; delete values to make room" };
+        text += if comes_back { "; open grants return their unused slots" } else { "; delete values to free capacity" };
     } else if comes_back {
-        text += "; values that were not read for long make room";
+        text += "; eviction frees capacity";
     }
     text + ")"
 }

@@ -1,4 +1,4 @@
-//! Limits new pins by key while another namespace lacks room (decision 0008).
+//! Limits new pins by key while another namespace lacks capacity (decision 0008).
 //!
 //! A namespace *lacks room* if one of its puts or loads has lately found no memory, or if its values were evicted to free
 //! some. Only the leader knows that, so it decides before it proposes a pin. A new leader learns it from the next
@@ -47,7 +47,7 @@ impl PinLimit {
         }
     }
 
-    /// Admits `pin`, unless it would take memory beyond the limit while another namespace lacks room.
+    /// Admits `pin`, unless it would take memory beyond the limit while another namespace lacks capacity.
     pub(crate) fn admit(&self, state: &Shard, pin: &PinRequest) -> Result<AdmittedPin<'_>, Refusal> {
         let is_neighbour = |other| other != pin.namespace && !state.is_deleted(other);
         // A repeated request must get its first outcome.
@@ -69,7 +69,7 @@ impl PinLimit {
         }
         // The text names no neighbour, because the caller may be limited to its own namespaces.
         Err(Refusal::TooManyRequests(v1::TooManyRequests {
-            resource: "the bytes that pins hold in a shard while another namespace lacks room".to_owned(),
+            resource: "the bytes that pins hold in a shard while another namespace lacks capacity".to_owned(),
             limit: share.limit_bytes,
             found: share.held_bytes + with_others,
             retry_after_ms: millis(RETRY_AFTER),

@@ -283,7 +283,7 @@ impl Snapshots {
         if fits()? {
             return Ok(());
         }
-        Err(io::Error::new(io::ErrorKind::StorageFull, format!("the disk has no room for its {bytes} bytes")))
+        Err(io::Error::new(io::ErrorKind::StorageFull, format!("the disk has no space for its {bytes} bytes")))
     }
 
     /// The last index of the newest file, valid or not.

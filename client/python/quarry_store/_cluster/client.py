@@ -29,8 +29,8 @@ class _Base:
     def register(self, buffer: Data) -> None:
         """Registers memory with the fabric, and keeps it alive until `close`.
 
-        Reads into other memory register it each time, which costs microseconds over TCP and milliseconds with a card.
-        A card pins the memory before this returns, which takes about 80 ms per GB.
+        Reads into other memory register it each time, which costs microseconds over TCP and milliseconds with a NIC.
+        A NIC pins the memory before this returns, which takes about 80 ms per GB.
         """
         self._native.register(shared(buffer)).wait()
 

@@ -14,7 +14,7 @@ UnusedCause: TypeAlias = Literal["no_room", "late", "load_failed", "gap", "decli
 
 # The other causes occur in a healthy server, and its operator can do nothing about them.
 _ADVICE: dict[UnusedCause, str] = {
-    "no_room": "The engine's cache in host memory had no room for them: make it larger.",
+    "no_room": "The engine's cache in host memory had no space for them: make it larger.",
     "late": "The engine computed them instead of waiting: check the network and the load of the cluster.",
     "load_failed": "Their loads failed: see the errors in this log.",
 }

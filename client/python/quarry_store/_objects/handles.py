@@ -125,7 +125,7 @@ def put(self: _Base, key: Key, data: Data | _Readable, **options: Unpack[PutOpti
     """Stores bytes, an array, a tensor or the rest of a binary file.
 
     An existing key raises `AlreadyExistsError`, unless the namespace has the option `overwrite`. A put that finds no
-    room raises `NoSpaceError`. After an `UploadError` of `wait_for_origin`, the cluster still has the object.
+    space raises `NoSpaceError`. After an `UploadError` of `wait_for_origin`, the cluster still has the object.
 
     Options, whose defaults are the namespace's:
         copies: 1 to 3.
@@ -135,7 +135,7 @@ def put(self: _Base, key: Key, data: Data | _Readable, **options: Unpack[PutOpti
         metadata: names and values in ASCII, which are also stored in the origin.
         after: makes it a marker, which is uploaded after these objects: each an `ObjectStat` or `(key, version)`.
         wait_for_origin: returns only after the upload. `True` waits an hour, a number that many seconds.
-        expected_length: roughly the bytes of a file or of `create`, so that the put reserves room and waits for it.
+        expected_length: roughly the bytes of a file or of `create`, so that the put reserves capacity and waits for it.
         timeout: seconds for each step of the transfer.
         if_absent: refuses an existing key, even with `overwrite`.
         if_version: replaces only this version, and otherwise raises `ConflictError`.

@@ -17,6 +17,6 @@ def marker_options(options: PutOptions, parts: Sequence[ObjectStat], elapsed: fl
     options = options | {"after": parts}
     if ttls := [part.ttl for part in parts if part.ttl is not None and part.state == "never"]:
         if (ttl := Rules.marker_ttl(min(ttls) - elapsed)) is None:
-            raise InvalidArgumentError("the ttl is too short for this save: its first part has expired")
+            raise InvalidArgumentError("the ttl is too short for this save: its first file has expired")
         options["ttl"] = ttl
     return options

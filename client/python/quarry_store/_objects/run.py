@@ -29,7 +29,7 @@ class Checkpoint:
     key: str
     """The folder, without a slash at its end."""
     state: Literal["complete", "incomplete", "broken", "unavailable"]
-    """An incomplete one has no `.metadata`, a broken one lacks a part, and an unavailable one needs the origin."""
+    """An incomplete one has no `.metadata`, a broken one lacks a file, and an unavailable one needs the origin."""
     in_cluster: bool
     """Whether it loads without the origin."""
     in_origin: bool
@@ -195,7 +195,7 @@ def _finish(removal: "_native.Call[_native._Pruned]") -> Steps[tuple[list[int], 
 class Run(_Base):
     """The checkpoints in the folders `step-N`, `step_N`, `checkpoint-N` or `N` below `prefix`.
 
-    A checkpoint is complete if its folder has `.metadata` and every part that it names can be read. A run keeps no
+    A checkpoint is complete if its folder has `.metadata` and every file that it names can be read. A run keeps no
     state, and can be pickled.
 
     Options of several methods:

@@ -122,7 +122,7 @@ class Saves:
                 yield from handles.delete(
                     self.objects, marker.key, if_version=marker.version, cluster_only=True, timeout=self.timeout
                 )
-            raise ConflictError(f"parts of {self._url} have expired, or another save has taken them for leftovers")
+            raise ConflictError(f"files of {self._url} have expired, or another save has taken them for leftovers")
         return leftovers_in(files, used)
 
     def sweep(self, names: Collection[str]) -> Steps[None]:
@@ -131,7 +131,7 @@ class Saves:
             if names:
                 yield from handles.delete_many(self.objects, [self.prefix + it for it in names], timeout=_SWEEP_TIMEOUT)
         except QuarryError as error:
-            message = f"parts of a failed save may remain until {self._url} is deleted: {error}"
+            message = f"files of a failed save may remain until {self._url} is deleted: {error}"
             warnings.warn(message, RuntimeWarning, stacklevel=1)
 
     @property

@@ -54,7 +54,7 @@ class HeldVersion(Version):
         return {name: TensorInfo(DTYPES[dtype], tuple(shape)) for name, dtype, shape in self._hold.tensors()}
 
     def read_into(self, model: Model) -> None:
-        """Fills a module or a state dict. Of a `DTensor` or a `Slice`, it reads only this process's part.
+        """Fills a module or a state dict. Of a `DTensor` or a `Slice`, it reads only this process's slice.
 
         The tensors may have any type and device. A name or shape that the version lacks raises `InvalidArgumentError`
         before anything is written. After any other error, some tensors may be filled in part.

@@ -167,7 +167,7 @@ class Load:
         target = self._planner.resolve_tensor(item).detach()
         if wanted.shape != target.shape:
             found = f"{tuple(wanted.shape)} in the checkpoint and {tuple(target.shape)} here"
-            raise InvalidArgumentError(f"a part of {item.storage_index.fqn} has the shape {found}")
+            raise InvalidArgumentError(f"a slice of {item.storage_index.fqn} has the shape {found}")
         return target
 
     def _buffer(self, name: str, start: int, length: int) -> memoryview:

@@ -148,7 +148,7 @@ def prepare_marker(
     for part in found:
         if fault := Rules.part_fault(part, None, lengths[part.key]):
             # It counts as missing, because it may be a leftover that the copy has yet to replace.
-            message = f"{marker.name} names a shard that {fault}"
+            message = f"{marker.name} names a rank file that {fault}"
             raise FileNotFoundError(errno.ENOENT, message, marker.at_key(part.key).path)
     # Under torch's names, the shards cannot replace those of a checkpoint that only the origin has. Nor may the marker.
     has_torch_names = any(TORCH_SHARD.fullmatch(marker.at_key(key).name) for key in lengths)
@@ -191,7 +191,7 @@ def copied_parts(source: Entry, target: Entry, targets: Mapping[str, str]) -> St
         default = target.sibling(inside) if key.startswith(source.parent.prefix) else part
         namespace, _, copy = targets.get(part.path, default.path).partition("/")
         if namespace != target.objects.name:
-            raise OSError(errno.EINVAL, f"the copy of {source.path} would lack one of its parts", part.path)
+            raise OSError(errno.EINVAL, f"the copy of {source.path} would lack one of its files", part.path)
         keys.append(copy)
     return keys
 
@@ -209,7 +209,7 @@ def find_parts(marker: Entry, keys: set[str]) -> Steps[list[ObjectStat]]:
     for key in sorted(keys - found.keys()):
         part = marker.at_key(key).with_origin
         if not (stat := (yield from _outage.stat_for_write(part))):
-            raise FileNotFoundError(errno.ENOENT, f"{marker.name} names a missing shard", part.path)
+            raise FileNotFoundError(errno.ENOENT, f"{marker.name} names a missing rank file", part.path)
         found[key] = stat
     return [found[key] for key in sorted(found)]
 
@@ -219,7 +219,7 @@ def release_shards(shard: Entry) -> Steps[None]:
     marker = shard.sibling(METADATA)
     if (yield from marker.stat()):
         raise PermissionError(
-            errno.EPERM, "the shard belongs to a complete checkpoint; remove .metadata too", shard.path
+            errno.EPERM, "the rank file belongs to a complete checkpoint; remove .metadata too", shard.path
         )
     # Only a repeated delete shows that an earlier one is pending.
     if (yield from marker.delete()) == "pending":
@@ -227,4 +227,4 @@ def release_shards(shard: Entry) -> Steps[None]:
 
 
 def pending_error(marker: str) -> OSError:
-    return OSError(errno.EBUSY, "the origin may still have .metadata, so its shards stay for now", marker)
+    return OSError(errno.EBUSY, "the origin may still have .metadata, so its rank files stay for now", marker)

@@ -195,4 +195,4 @@ def _report_waiting() -> None:
             with suppress(QuarryError, OSError):
                 if not complete(copy.waiting.stat()):
                     continue
-            _logger.warning("%s is not a checkpoint yet: its .metadata waits for shards", copy.waiting.parent.path)
+            _logger.warning("%s is not a checkpoint yet: its .metadata waits for rank files", copy.waiting.parent.path)

@@ -60,7 +60,7 @@ def _answer(entry: Entry, ask: Steps[T], fallback: Callable[[Entry], Steps[T]]) 
         except _NoAnswerError:
             raise error from None
         _failed_at.set(entry.at_key(""), time.monotonic())
-        message = f"the origin of {entry.objects.name} is away, so what only it has is left out: {error}"
+        message = f"the origin of {entry.objects.name} is unreachable, so what only it has is left out: {error}"
         warnings.warn(message, RuntimeWarning, stacklevel=1)
         return answer
 

@@ -170,4 +170,4 @@ def _check_whole(
     yield from _checkpoints.find_parts(marker, lengths.keys() - sources.keys())
     for key in lengths.keys() & sources.keys():
         if (yield from open_source(sources[key])).size < lengths[key]:
-            raise FileNotFoundError(errno.ENOENT, f"{marker.name} names a shard that is truncated", sources[key])
+            raise FileNotFoundError(errno.ENOENT, f"{marker.name} names a rank file that is truncated", sources[key])

@@ -173,7 +173,7 @@ def _own_shards(draft: Entry, wanted: set[str], taken: set[str]) -> Steps[dict[s
         if len(found) > 1 or _stem(name) in disturbed:
             raise ConflictError(f"another save has written into {draft.parent.path} at the same time")
         if not found:
-            raise FileNotFoundError(errno.ENOENT, "the save lacks a shard", draft.sibling(name).path)
+            raise FileNotFoundError(errno.ENOENT, "the save lacks a rank file", draft.sibling(name).path)
         names[name] = found[0]
     return names
 

@@ -237,7 +237,7 @@ def steps_by_url(url: str) -> dict[str, bool]:
     return {it.rpartition("/")[2]: fs.isfile(f"{it}/.metadata") for it in folders}
 
 
-@pytest.mark.filterwarnings("ignore:the origin of .* is away", "ignore:the cluster is still removing")
+@pytest.mark.filterwarnings("ignore:the origin of .* is unreachable", "ignore:the cluster is still removing")
 def test_a_trainer_goes_on_by_url_while_the_origin_is_down_and_never_starts_over(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -128,7 +128,7 @@ def test_a_copy_keeps_the_marker_and_refuses_a_broken_checkpoint(
 
     mutable.put(f"1/{names[0]}", b"replaced")
     mutable.delete(f"3/{names[0]}")
-    for source, why in (("1", "was replaced"), ("3", "missing shard")):
+    for source, why in (("1", "was replaced"), ("3", "missing rank file")):
         for transfer, target in ((fs.copy, f"{root}/c"), (fs.mv, f"{root}/m"), (fs.get, f"{tmp_path}/")):
             with pytest.raises(OSError, match=why):
                 transfer(f"{root}/{source}", f"{target}{source}", recursive=True)
@@ -143,7 +143,7 @@ def test_a_download_over_a_checkpoint_never_leaves_a_marker_beside_two_saves(
         write(fs, f"{once.name}/{text}", text, *NAMES)
     once.delete(f"c/{SHARDS[1]}")
     fs.get(f"{once.name}/a/", f"{tmp_path}/", recursive=True)
-    with pytest.raises(FileNotFoundError, match="missing shard"):
+    with pytest.raises(FileNotFoundError, match="missing rank file"):
         fs.get(f"{once.name}/c/", f"{tmp_path}/", recursive=True)
     assert {it.name: it.read_bytes() for it in tmp_path.iterdir()} == files("a")
 

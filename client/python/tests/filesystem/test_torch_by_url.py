@@ -128,7 +128,7 @@ def test_a_slow_save_that_may_replace_takes_no_shard_of_one_that_has_overtaken_i
                 thread.submit(dcp.save, state(2), checkpoint_id=url).result()
             super().finish(*arguments, **named)
 
-    with pytest.raises(dcp.CheckpointException, match="the save lacks a shard"):
+    with pytest.raises(dcp.CheckpointException, match="the save lacks a rank file"):
         dcp.save(state(1), storage_writer=Overtaken(url, replace_checkpoints=True))
     assert loaded_seed(url) == 2
 
@@ -273,7 +273,7 @@ def test_a_failed_save_leaves_no_metadata(fs: AbstractFileSystem, once: Objects)
     url = f"quarry://{once.name}/step-1"
     with pytest.raises(dcp.CheckpointException, match="the rank fails"):
         dcp.save(state(1), checkpoint_id=url, planner=Failing())
-    with pytest.raises(FileNotFoundError, match="missing shard"):
+    with pytest.raises(FileNotFoundError, match="missing rank file"):
         fs.pipe(f"{url}/.metadata", pickle.dumps("__0_0.distcp"))
     assert not fs.exists(url)
 
@@ -354,7 +354,7 @@ def test_shards_stay_while_the_delete_of_their_metadata_is_pending(
     dcp.save(state(1), checkpoint_id=f"quarry://{once.name}/step-1")
     monkeypatch.setattr(Entry, "delete", never_confirmed)
     for _ in range(2):
-        with pytest.raises(OSError, match="shards stay"):
+        with pytest.raises(OSError, match="rank files stay"):
             fs.rm(f"{once.name}/step-1", recursive=True)
     assert [Path(key).suffix for key in once.list(cluster_only=True)] == [".distcp"]
 

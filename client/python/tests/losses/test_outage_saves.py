@@ -16,7 +16,7 @@ from quarry_store.dcp import QuarryReader, load_latest
 from quarry_store.fsspec import _outage, _saves
 from support import eventually
 
-pytestmark = pytest.mark.filterwarnings("ignore::UserWarning", "ignore:the origin of .* is away")
+pytestmark = pytest.mark.filterwarnings("ignore::UserWarning", "ignore:the origin of .* is unreachable")
 
 _STEP = "a/run/step-2"
 _SHARD = "run/step-2/__0_0.distcp"

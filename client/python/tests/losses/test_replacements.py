@@ -15,7 +15,7 @@ from quarry_store.dcp import QuarryReader, QuarryWriter
 from quarry_store.fsspec import _rules
 from support import eventually
 
-pytestmark = pytest.mark.filterwarnings("ignore::UserWarning", "ignore:the origin of .* is away")
+pytestmark = pytest.mark.filterwarnings("ignore::UserWarning", "ignore:the origin of .* is unreachable")
 
 _STEP = "a/run/step-1"
 _MARKER = "run/step-1/.metadata"

@@ -165,12 +165,12 @@ fn describe_difference(stored: &[u64], wanted: &[u64]) -> String {
         && parts == wanted.len()
         && let Some(index) = stored.iter().zip(wanted).position(|(stored, wanted)| stored != wanted)
     {
-        return format!("{} bytes in part {} of {parts}, not {}", stored[index], index + 1, wanted[index]);
+        return format!("{} bytes in fragment {} of {parts}, not {}", stored[index], index + 1, wanted[index]);
     }
 
     let shape = |sizes: &[u64]| match sizes {
-        [bytes] => format!("{bytes} bytes in 1 part"),
-        _ => format!("{} bytes in {} parts", sizes.iter().sum::<u64>(), sizes.len()),
+        [bytes] => format!("{bytes} bytes in 1 fragment"),
+        _ => format!("{} bytes in {} fragments", sizes.iter().sum::<u64>(), sizes.len()),
     };
     format!("{}, not {}", shape(stored), shape(wanted))
 }
@@ -233,7 +233,7 @@ async fn read(
             let was_found = match got {
                 // `check_shape` may have seen a length that was not proven yet.
                 Ok(Some(got)) if got.len != part.bytes => {
-                    Err(BlockError::Invalid { why: format!("a block part has {} bytes, not {}", got.len, part.bytes) })
+                    Err(BlockError::Invalid { why: format!("a fragment has {} bytes, not {}", got.len, part.bytes) })
                 }
                 Ok(got) => Ok(got.is_some()),
                 Err(error) => Err(guard.explain(error)),
@@ -250,8 +250,8 @@ mod tests {
 
     #[test]
     fn the_message_for_wrong_buffers_shows_a_difference_even_if_the_totals_agree() {
-        assert_eq!(describe_difference(&[5, 10, 20], &[5, 20, 10]), "10 bytes in part 2 of 3, not 20");
-        assert_eq!(describe_difference(&[10, 20], &[30]), "30 bytes in 2 parts, not 30 bytes in 1 part");
-        assert_eq!(describe_difference(&[30], &[31]), "30 bytes in 1 part, not 31 bytes in 1 part");
+        assert_eq!(describe_difference(&[5, 10, 20], &[5, 20, 10]), "10 bytes in fragment 2 of 3, not 20");
+        assert_eq!(describe_difference(&[10, 20], &[30]), "30 bytes in 2 fragments, not 30 bytes in 1 fragment");
+        assert_eq!(describe_difference(&[30], &[31]), "30 bytes in 1 fragment, not 31 bytes in 1 fragment");
     }
 }

@@ -43,7 +43,7 @@ pub fn check_block(lengths: impl IntoIterator<Item = usize>) -> Result<(), Block
     if (1..=PARTS_MAX as usize).contains(&found) {
         return Ok(());
     }
-    Err(BlockError::Invalid { why: format!("a block needs 1 to {PARTS_MAX} parts of up to 2 MiB, found {found}") })
+    Err(BlockError::Invalid { why: format!("a block needs 1 to {PARTS_MAX} fragments of up to 2 MiB, found {found}") })
 }
 
 /// The values that store one block.

@@ -66,7 +66,7 @@ impl LocalRails {
             let name: RailName = text.parse().map_err(|_| invalid(expected, format!("{text:?}")))?;
             if name.provider().is_some_and(Provider::is_card_name) && !*HAS_CARD {
                 return Err(invalid(
-                    "names without a card's provider, because this host has no RDMA card",
+                    "names without a NIC's provider, because this host has no RDMA NIC",
                     name.to_string(),
                 ));
             }
@@ -244,6 +244,6 @@ mod tests {
     fn one_rail_must_exist_on_this_host_and_so_must_a_named_card() {
         assert_eq!([refusal("tcp:lo"), refusal("no-such-link,lo")], [None, None]);
         assert!(refusal("no-such-link").is_some_and(|why| why.contains("match an address of this host")));
-        assert_eq!(refusal("verbs:lo").is_some_and(|why| why.contains("has no RDMA card")), !*HAS_CARD);
+        assert_eq!(refusal("verbs:lo").is_some_and(|why| why.contains("has no RDMA NIC")), !*HAS_CARD);
     }
 }

@@ -226,7 +226,7 @@ impl<'a> Pruner<'a> {
         }
         let is_done = self.delete_all(parts).await? && self.delete_all(note.iter().collect()).await?;
         Box::pin(self.objects.delete_folders(format!("{}/", checkpoint.key))).await?;
-        Ok(if is_done { Pruning::Deleted } else { pending("its parts") })
+        Ok(if is_done { Pruning::Deleted } else { pending("its files") })
     }
 
     /// Whether the delete of a folder with these files can finish only if the origin answers.

@@ -14,7 +14,7 @@ use crate::{
 use quarry_wire::object::UploadState;
 
 /// The words that follow the name of such a part in a message.
-pub(super) const REPLACED: &str = "was replaced in the cluster, and may belong to another save; see \"Replaced parts\" in \
+pub(super) const REPLACED: &str = "was replaced in the cluster, and may belong to another save; see \"Replaced files\" in \
     docs/reference/runs.md";
 
 /// Whether the cluster has this object, and the origin's file of that name is not known to be the same.

@@ -133,7 +133,7 @@ impl Newest {
             (due.first().copied(), "it is being uploaded"),
             (due.last().copied(), "it is being uploaded"),
             (places(|it| !it.is_held).pop_last(), "it is the newest without a TTL"),
-            (places(|it| it.is_verified).pop_last(), "it is the newest whose .metadata names its parts"),
+            (places(|it| it.is_verified).pop_last(), "it is the newest whose .metadata names its files"),
         ];
         Self { place, oldest_kept: places(|_| true).into_iter().rev().take(count).min(), needed }
     }
@@ -157,7 +157,7 @@ fn keep_dependencies(folders: &[Folder], reasons: &mut [Option<&'static str>]) {
     let mut unvisited: Vec<usize> = (0..folders.len()).filter(|index| reasons[*index].is_some()).collect();
     while let Some(kept) = unvisited.pop() {
         let with_parts =
-            folders[kept].other_part_folders().map(|key| (by_key.get(key), "it holds a part of a kept checkpoint"));
+            folders[kept].other_part_folders().map(|key| (by_key.get(key), "it holds a file of a kept checkpoint"));
         let best = folders[kept].best_step.map(|step| (by_step.get(&step), "it has the best model"));
         for (index, reason) in with_parts.chain(best) {
             if let Some(&index) = index.filter(|index| reasons[**index].is_none()) {

@@ -173,7 +173,7 @@ fn check_not_needed(folders: &[Folder], is_deleted: impl Fn(&Folder) -> bool) ->
     for folder in folders.iter().filter(|it| !is_deleted(it) && it.is_complete()) {
         if let Some(needed) = folder.other_part_folders().find(|needed| deleted_keys.contains(needed)) {
             let found = format!("{needed}, which {} needs", folder.checkpoint.key);
-            return Err(ObjectError::invalid("the folder", "free of parts of other checkpoints", found));
+            return Err(ObjectError::invalid("the folder", "free of files of other checkpoints", found));
         }
     }
     Ok(())

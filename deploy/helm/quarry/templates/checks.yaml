@@ -7,14 +7,14 @@
 {{- end }}
 
 {{- if and .Values.rdma.enabled (not (and .Values.rdma.rails .Values.rdma.hostSubnets)) }}
-  {{- fail "rdma.enabled needs rdma.rails, which selects the cards, and rdma.hostSubnets, which the meta nodes admit" }}
+  {{- fail "rdma.enabled needs rdma.rails, which selects the NICs, and rdma.hostSubnets, which the meta nodes admit" }}
 {{- end }}
 
 {{- if .Values.localPath.enabled }}
   {{- if .Values.trial }}
     {{- fail "localPath.enabled needs trial=false, because a machine has only one socket for its data node" }}
   {{- else if .Values.rdma.enabled }}
-    {{- fail "localPath.enabled needs rdma.enabled=false, because a node with an RDMA card has no local path" }}
+    {{- fail "localPath.enabled needs rdma.enabled=false, because a node with an RDMA NIC has no local path" }}
   {{- else if not (include "quarry.user" .Values) }}
     {{- fail "localPath.enabled needs a number as user, to which it gives the socket's folder" }}
   {{- end }}

@@ -29,7 +29,7 @@ data:
     {{- if .Values.rdma.enabled }}
     provider = "verbs;ofi_rxm"
     rails = {{ toJson .Values.rdma.rails }}
-    # A card needs a wide range. These are not TCP ports.
+    # A NIC needs a wide range. These are not TCP ports.
     ports = "10000-29999"
     {{- else }}
     # network.yaml admits these ports.

@@ -1,6 +1,6 @@
-# The example for InfiniBand or RoCE. Data nodes use the verbs;ofi_rxm provider, the host network, its RDMA cards
+# The example for InfiniBand or RoCE. Data nodes use the verbs;ofi_rxm provider, the host network, its RDMA NICs
 # and locked memory. This overlay is untested on real hardware; see docs/operate/rdma.md. Replace 10.1.0.0/16 by
-# the subnets of your cards, and adapt their resource name to your device plugin. Raise the
+# the subnets of your NICs, and adapt their resource name to your device plugin. Raise the
 # container runtime's limit of locked memory (LimitMEMLOCK of containerd or cri-o). The capability IPC_LOCK would not
 # lift it, because the nodes do not run as root.
 #
@@ -18,7 +18,7 @@ patches:
       # With the host's network, the pod's address is the management address. The rails take its place.
       - { op: test, path: /spec/template/spec/containers/0/env/4/name, value: QUARRY_FABRIC__BIND }
       - { op: replace, path: /spec/template/spec/containers/0/env/4, value: { name: QUARRY_FABRIC__RAILS, value: '["10.1.0.0/16"]' } }
-      # A card needs a wide range. These are no TCP ports.
+      # A NIC needs a wide range. These are no TCP ports.
       - { op: add, path: /spec/template/spec/containers/0/env/-, value: { name: QUARRY_FABRIC__PORTS, value: "10000-29999" } }
       - { op: add, path: /spec/template/spec/dnsPolicy, value: ClusterFirstWithHostNet }
       - { op: add, path: /spec/template/spec/containers/0/resources/limits/rdma~1hca, value: "1" }

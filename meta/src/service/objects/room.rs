@@ -63,18 +63,17 @@ impl ObjectsService {
         let put = Put { shard: shard.id, copies: policy.copies, awaits_upload, length, stored_bytes, phase };
         let percent = if awaits_upload { Some(self.settings.unuploaded_percent) } else { None };
         let outlook = || self.journals.outlook(&shard.hosted, id.namespace, policy, percent);
-        let outcome =
-            match self.arbitrate(shard, (&id, put), &name, outlook, deadline).await? {
-                Verdict::Proceed => Outcome::Proceed(Proceed {}),
-                Verdict::Wait { limit, is_advancing } => {
-                    let resource = limit.resource(&name, "other puts hold or have reserved the room");
-                    Outcome::Wait(Wait { resource, advancing: is_advancing })
-                }
-                Verdict::GiveWay(limit) => Outcome::GiveWay(limit.resource(
-                    &name,
-                    "concurrent puts filled the room, and this one gave way so that another can finish",
-                )),
-            };
+        let outcome = match self.arbitrate(shard, (&id, put), &name, outlook, deadline).await? {
+            Verdict::Proceed => Outcome::Proceed(Proceed {}),
+            Verdict::Wait { limit, is_advancing } => {
+                let resource = limit.resource(&name, "other puts use or have reserved the capacity");
+                Outcome::Wait(Wait { resource, advancing: is_advancing })
+            }
+            Verdict::GiveWay(limit) => Outcome::GiveWay(limit.resource(
+                &name,
+                "concurrent puts used up the capacity, and this one gave way so that another can finish",
+            )),
+        };
         Ok(v1::ReserveRoomReply { outcome: Some(outcome) })
     }
 

@@ -1,7 +1,7 @@
 //! How much memory pins hold, and how much more a namespace may pin (decision 0008).
 //!
 //! One pinned value keeps its whole slab from eviction, so these figures count slabs. The limit always applies to
-//! lookups (`pin_runs.rs`). The leader applies it to pins by key while another namespace lacks room.
+//! lookups (`pin_runs.rs`). The leader applies it to pins by key while another namespace lacks capacity.
 
 use super::Shard;
 use crate::Feature;

@@ -342,7 +342,7 @@ pub enum GrantRefusal {
         comes_back: bool,
     },
     /// Enough nodes have the memory, but some of them are down or cannot be reached.
-    #[error("a slab needs {needed} nodes, {found} have room and {silent} are down or cannot be reached")]
+    #[error("a slab needs {needed} nodes, {found} have capacity and {silent} are down or cannot be reached")]
     TooFewNodes {
         /// Nodes needed.
         needed: u8,

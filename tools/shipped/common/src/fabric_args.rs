@@ -9,10 +9,10 @@ use std::net::IpAddr;
 #[derive(Args, Debug, Default)]
 #[command(about = None, long_about = None)]
 pub struct FabricArgs {
-    /// The libfabric provider of the data nodes: `verbs` for an RDMA card; TCP by default.
+    /// The libfabric provider of the data nodes: `verbs` for an RDMA NIC; TCP by default.
     #[arg(long, value_name = "NAME")]
     pub provider: Option<String>,
-    /// The address at which the data nodes' memory is read and written; by default 127.0.0.1, or that of the first card.
+    /// The address at which the data nodes' memory is read and written; by default 127.0.0.1, or that of the first NIC.
     #[arg(long, value_name = "IP")]
     pub bind: Option<IpAddr>,
 }
@@ -26,7 +26,7 @@ impl FabricArgs {
         let provider = self.provider.as_deref().map(Provider::named).transpose().map_err(unusable)?;
         let bind = self.bind.or_else(|| provider.as_ref()?.local_address());
         if provider.is_some() && bind.is_none() {
-            return Err(Failure::usage("the RDMA card has no IP address").hint("name one with --bind"));
+            return Err(Failure::usage("the RDMA NIC has no IP address").hint("name one with --bind"));
         }
         let provider = provider.map(|provider| ("fabric.provider", provider.name().to_owned()));
         Ok(provider.into_iter().chain(bind.map(|bind| ("fabric.bind", bind.to_string()))).collect())
@@ -38,7 +38,7 @@ fn unusable(error: FabricError) -> Failure {
     match error {
         // The library's version is checked before the card, and a newer library would not be enough.
         FabricError::ProviderTooOld { .. } if !has_card() => {
-            failure.hint("this host also has no RDMA card: leave out --provider to use TCP")
+            failure.hint("this host also has no RDMA NIC: leave out --provider to use TCP")
         }
         _ => failure,
     }

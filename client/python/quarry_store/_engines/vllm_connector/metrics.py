@@ -12,7 +12,7 @@ from ..._core.stats import BlockStats
 from ..faults import contained
 
 HANDOVERS = Family("quarry_handovers", "Requests whose prompt a prefill server has promised.", ("outcome",))
-DROPPED = Family("quarry_dropped_values", "Values whose blocks were reused before the pool had room for them.")
+DROPPED = Family("quarry_dropped_values", "Values whose blocks were reused before the pool had space for them.")
 
 # vLLM unregisters only such metrics before it makes them anew, as it does for a second engine in one process.
 _PREFIX = "vllm:"

@@ -407,7 +407,7 @@ pub enum ObjectRefusal {
     #[error("the named objects are not the announced ones")]
     WrongNames,
     /// The lists of all markers would exceed [`quarry_wire::object::NAMED_BYTES_PER_SHARD_MAX`].
-    #[error("the shard has no room for more named objects")]
+    #[error("the shard has no capacity for more named objects")]
     TooManyNames,
     /// The part is recorded with the same length and checksum, from this first page on.
     #[error("compare the attempt with the one at page {0}")]

@@ -24,7 +24,7 @@ pub(crate) struct DistArgs {
     /// The Cargo profile; `release` builds sooner and runs a little slower.
     #[arg(long, default_value = "dist")]
     profile: String,
-    /// Then try the files in a bare Debian 11 and on a software RDMA card. Needs root and mmdebstrap.
+    /// Then try the files in a bare Debian 11 and on a software RDMA NIC. Needs root and mmdebstrap.
     #[arg(long)]
     test: bool,
 }

@@ -24,7 +24,7 @@ impl Health {
             if let Some(full) = names(shards.iter().flat_map(|shard| &shard.full)) {
                 self.add(
                     State::Degraded,
-                    format!("{usage}: there is no room for more in {full}; delete data, or {remedy}"),
+                    format!("{usage}: there is no capacity for more in {full}; delete data, or {remedy}"),
                 );
             } else {
                 self.note(format!("{usage}: near the budget, caches evict and other writes are refused; {remedy}"));
@@ -52,7 +52,7 @@ mod tests {
     fn a_near_budget_warns_and_only_a_full_one_degrades() {
         for (full, state, text) in [
             (vec![], State::Healthy, "caches evict"),
-            (vec!["logs".to_owned()], State::Degraded, "no room for more in \"logs\""),
+            (vec!["logs".to_owned()], State::Degraded, "no capacity for more in \"logs\""),
         ] {
             let mut health = Health { state: State::Healthy, problems: Vec::new() };
             let near =

@@ -43,7 +43,7 @@ pub(super) fn problem(node: &v1::NodeStatusReply) -> Option<String> {
             )
         }
         State::Full => {
-            "has less room than cache.size on its file system: free some space, or lower the size".to_owned()
+            "has less space than cache.size on its file system: free some space, or lower the size".to_owned()
         }
         State::Slow => "does not answer in time, so its values miss: check the drive and its load".to_owned(),
         State::Failed => format!("has failed, so its values miss: {}; check the drive and cache.folder", disk.problem),

@@ -74,7 +74,7 @@ pub(super) fn failed_rails(node: &v1::NodeStatusReply) -> impl Iterator<Item = S
             // The node sees a link, but a client has reported the rail as failed or slow. The status does not name that
             // client, so the message points to the clients' logs.
             (false, true) => {
-                "moves no data for some clients, or far less than the others: check its speed and MTU, the switches, and the cards of the clients that log it"
+                "moves no data for some clients, or far less than the others: check its speed and MTU, the switches, and the NICs of the clients that log it"
             }
             (false, false) => return None,
         };

@@ -66,7 +66,7 @@ impl From<JournalSection> for JournalConfig {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RepairSection {
-    /// How long a data node may be away before its pages are copied elsewhere.
+    /// How long a data node may be unreachable before its pages are copied elsewhere.
     #[serde(deserialize_with = "span::deserialize")]
     pub holder_grace: Option<Duration>,
     /// Bytes per second that each shard copies, to repair values or to even out journals; 0 disables both. Unless

@@ -14,7 +14,7 @@ sources. A source that ends with /. stands for the contents of its folder.
 An existing object with the same bytes counts as copied. Any other is replaced if the namespace has the option
 overwrite, and is otherwise a conflict.
 
-A checkpoint's .metadata, like any other marker, is copied after its parts, and only if all of them are copied.";
+A checkpoint's .metadata, like any other marker, is copied after the files that it lists, and only if all of them are copied.";
 
 const MV_HELP: &str = "\
 Sources and destination are as in cp. If an origin has the source, it is deleted only once an origin has the copy.";

@@ -15,7 +15,7 @@ const BLOCKS: usize = 16;
 /// Providers that need no hardware.
 pub(super) const SOFTWARE: [&str; 3] = ["net", "tcp", "sockets"];
 
-const WITHOUT_CARD: &str = "load the card's driver, or leave out --provider to use TCP";
+const WITHOUT_CARD: &str = "load the NIC's driver, or leave out --provider to use TCP";
 
 /// Runs the checks. Returns whether the provider is a software provider, which has lower requirements.
 pub(super) async fn check(
@@ -44,17 +44,17 @@ pub(super) async fn check(
             findings.push(Finding::fail("provider", &error, remedy(&error)));
             // The library's version is checked before the card, and a newer library would not be enough.
             if matches!(error, FabricError::ProviderTooOld { .. }) && !has_card() {
-                findings.push(Finding::fail("card", "this host has no RDMA card", WITHOUT_CARD));
+                findings.push(Finding::fail("card", "this host has no RDMA NIC", WITHOUT_CARD));
             }
             return true;
         }
     };
     let software = SOFTWARE.contains(&provider.name());
-    let kind = if software { "software provider over TCP" } else { "RDMA card" };
+    let kind = if software { "software provider over TCP" } else { "RDMA NIC" };
     findings.push(Finding::ok("provider", format!("{}: {kind}", provider.name())));
     let Some(bind) = bind.or_else(|| provider.local_address()) else {
-        let found = "skipped: the RDMA card has no IP address";
-        findings.push(Finding::warn("round trip", found, "name an address of the card with --bind"));
+        let found = "skipped: the RDMA NIC has no IP address";
+        findings.push(Finding::warn("round trip", found, "name an address of the NIC with --bind"));
         return software;
     };
     findings.push(match round_trip(provider, bind, Instant::now() + timeout).await {

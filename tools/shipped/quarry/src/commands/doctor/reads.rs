@@ -169,7 +169,7 @@ fn remedy(evidence: Option<Evidence>) -> String {
     match evidence {
         Some(Evidence::Loopback(warning)) => warning,
         Some(Evidence::Card) => {
-            "check that both cards are up and can reach each other (rdma link, rping), that they have the \
+            "check that both NICs are up and can reach each other (rdma link, rping), that they have the \
              same MTU and FI_OFI_RXM_BUFFER_SIZE, and that UDP port 4791 is open for RoCE"
                 .to_owned()
         }

@@ -111,7 +111,7 @@ pub(crate) async fn mv(args: MoveArgs, format: Format) -> Result<(), Failure> {
         if results[index].is_ok()
             && let Some((part, code)) = failed
         {
-            results[index] = Err(stays(Failure::new(code, printable(&format!("its part {part} stays")))));
+            results[index] = Err(stays(Failure::new(code, printable(&format!("its file {part} stays")))));
         }
     }
 

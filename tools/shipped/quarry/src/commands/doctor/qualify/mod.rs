@@ -34,10 +34,10 @@ pub(crate) struct QualifyArgs {
     /// The address at which `quarry qualify --listen` waits on the other host.
     #[arg(value_name = "HOST:PORT", required_unless_present = "listen", conflicts_with = "listen")]
     peer: Option<String>,
-    /// Wait here for one peer, for up to 10 minutes. Use an address of the card under test.
+    /// Wait here for one peer, for up to 10 minutes. Use an address of the NIC under test.
     #[arg(long, value_name = "IP:PORT")]
     listen: Option<SocketAddr>,
-    /// The libfabric provider, the same on both hosts: `verbs` for an RDMA card; TCP by default.
+    /// The libfabric provider, the same on both hosts: `verbs` for an RDMA NIC; TCP by default.
     #[arg(long, value_name = "NAME")]
     provider: Option<String>,
     /// The local address of the fabric; by default that of the connection to the other host.

@@ -197,7 +197,7 @@ impl Markers {
                     marker.earlier_checksum.set(stat.checksum);
                     delete_marker(objects, &stat).await?;
                     // The command may be killed before it can report anything else.
-                    let removed = format!("{} is removed until its parts are replaced", stat.key);
+                    let removed = format!("{} is removed until its files are replaced", stat.key);
                     warn(&printable(&format!("{removed}; if the command ends early, repeat it")), self.format);
                     Ok(true)
                 }
@@ -246,7 +246,7 @@ impl Markers {
 
 /// The failure of a marker whose part has failed. It has the part's code, whichever of them is reported first.
 fn after_failure(part: &str, code: Code) -> Failure {
-    Failure::new(code, format!("it is not copied, because its part {part} is not"))
+    Failure::new(code, format!("it is not copied, because its file {part} is not"))
 }
 
 /// A marker that the destination has before the copy.

@@ -14,5 +14,5 @@ pub(super) fn check_object(name: &str, stat: &ObjectStat, version: Option<Versio
 
 /// The failure of a marker that is not copied because of a part.
 pub(super) fn refusal(part: &str, why: &str) -> Failure {
-    Failure::error(printable(&format!("it is not copied, because its part {part} {why}"))).hint(BROKEN_HINT)
+    Failure::error(printable(&format!("it is not copied, because its file {part} {why}"))).hint(BROKEN_HINT)
 }

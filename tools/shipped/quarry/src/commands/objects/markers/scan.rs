@@ -119,7 +119,7 @@ impl<'a> MarkerScan<'a> {
             // want to look at it, or copy a folder file by file.
             Err(failure) if *is_named && marker.parts.is_empty() && marker.stamp.is_some() => {
                 if matches!(marker.target, Some(Target::Object(..))) {
-                    warn(&format!("{path} does not name its parts: {failure}"), self.format);
+                    warn(&format!("{path} does not name its files: {failure}"), self.format);
                 }
                 marker.others.clear();
                 return Some(marker);
@@ -217,7 +217,7 @@ impl<'a> MarkerScan<'a> {
             if *basis == Basis::Bytes
                 && let Some(fault) = find_replaced_part(objects, key.as_str()).await?
             {
-                return Err(Failure::error(printable(&format!("it is not copied, because its part {fault}"))));
+                return Err(Failure::error(printable(&format!("it is not copied, because its file {fault}"))));
             }
             let stats = objects.stat_many(elsewhere.iter().map(|(key, _)| key)).await;
             for ((part, version), stat) in elsewhere.into_iter().zip(stats) {

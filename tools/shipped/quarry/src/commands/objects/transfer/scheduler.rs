@@ -263,7 +263,7 @@ impl Transfers {
         if step.naming.is_some_and(|naming| naming.stamp != Some(input.stamp())) {
             return Err(Failure::new(
                 Code::Conflict,
-                "it is not copied, because it has changed since its parts were listed",
+                "it is not copied, because it has changed since its files were listed",
             ));
         }
         Ok(input)
