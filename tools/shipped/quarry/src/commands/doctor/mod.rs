@@ -44,7 +44,7 @@ pub(crate) struct DoctorArgs {
     /// The libfabric provider; detected by default.
     #[arg(long, value_name = "NAME")]
     provider: Option<String>,
-    /// Local address for the libfabric round trip; defaults to 127.0.0.1, or to that of the first RDMA card.
+    /// Local address for the libfabric round trip; defaults to 127.0.0.1, or to that of the first RDMA NIC.
     #[arg(long, value_name = "IP")]
     bind: Option<IpAddr>,
     /// Deadline of each check.
