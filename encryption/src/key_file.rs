@@ -47,7 +47,7 @@ pub(crate) fn has_both_copies(file: &[u8]) -> bool {
 /// Reads the first intact copy.
 pub(crate) fn decode(file: &[u8], place: &str) -> Result<Contents, KeyError> {
     let damaged = || KeyError::Damaged(place.to_owned());
-    let body = file.chunks_exact(COPY_BYTES).find_map(intact_body).ok_or_else(damaged)?;
+    let body = file.as_chunks::<COPY_BYTES>().0.iter().find_map(|copy| intact_body(copy)).ok_or_else(damaged)?;
     let (format, body) = split_u32(body).ok_or_else(damaged)?;
     if format != FORMAT {
         return Err(KeyError::UnknownFormat { place: place.to_owned(), found: format, supported: FORMAT });

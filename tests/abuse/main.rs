@@ -3,7 +3,6 @@
 //! Each test's comment names the safeguard that it covers. Only `races`, `stopped` and `slow_readers` were run with
 //! their safeguard removed, and they failed as expected. `QUARRY_ABUSE_TIMES=10` multiplies the iterations by ten, and
 //! `QUARRY_SEED` replays a seed. The `faults` and `crash` suites cover simpler faults.
-#![expect(clippy::unwrap_used, reason = "test helpers report failures by panicking")]
 
 mod blocked;
 mod deposed;

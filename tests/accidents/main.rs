@@ -1,5 +1,4 @@
 //! Ordinary faults of machines and networks, on real processes. Each may cost a failover, and must show in health.
-#![expect(clippy::unwrap_used, reason = "test helpers report failures by panicking")]
 
 mod clients;
 mod disks;

@@ -2,7 +2,6 @@
 //!
 //! The tests check that acknowledged writes survive, that replicas converge, and that a write is acknowledged only
 //! after a quorum has synced it. The `faults` suite covers failures of data nodes and writers.
-#![expect(clippy::unwrap_used, reason = "test helpers report failures by panicking")]
 
 mod leaders;
 mod load;

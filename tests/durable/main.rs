@@ -2,7 +2,6 @@
 //!
 //! A killed process loses its memory but not the page cache. The journal's own tests and the simulator cover the loss
 //! of unsynced writes.
-#![expect(clippy::unwrap_used, reason = "test helpers report failures by panicking")]
 
 mod budget;
 mod commands;

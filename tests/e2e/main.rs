@@ -2,7 +2,6 @@
 //!
 //! They cover puts, gets, deletes, namespaces, commands, limits and malformed requests. The `faults` and `crash` suites
 //! cover process failures. Most tests share one cluster and use separate namespaces.
-#![expect(clippy::unwrap_used, reason = "test helpers report failures by panicking")]
 
 mod batches;
 mod blocks;

@@ -2,7 +2,6 @@
 //!
 //! The tests check *Fenced writers*, *No wrong value*, *Nothing unsigned* and *Nothing leaks* on real processes and
 //! libfabric. They attempt forbidden accesses and then inspect the memory. The `crash` suite covers the control plane.
-#![expect(clippy::unwrap_used, reason = "test helpers report failures by panicking")]
 
 mod damage;
 mod drains;

@@ -1,6 +1,5 @@
 //! Objects on real processes, with a folder, Azurite and moto as origins (*Create-once*, *Whole or absent*, *Deleted
 //! stays deleted*, *Pinned until uploaded*, *One version per read*).
-#![expect(clippy::unwrap_used, reason = "test helpers report failures by panicking")]
 
 mod batches;
 mod clocks;

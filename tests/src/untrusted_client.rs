@@ -34,7 +34,7 @@ pub struct ProbeResult {
 /// If the text holds no credentials.
 #[must_use]
 pub fn connector(pem: Option<&str>) -> TlsConnector {
-    let provider = Arc::new(ring::default_provider());
+    let provider = Arc::new(provider());
     let config = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])
         .expect("ring speaks TLS 1.3")
@@ -130,6 +130,11 @@ impl ServerCertVerifier for AcceptAnyServer {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        ring::default_provider().signature_verification_algorithms.supported_schemes()
+        provider().signature_verification_algorithms.supported_schemes()
     }
+}
+
+#[expect(deprecated, reason = "ring has no post-quantum key exchange, but it is the only provider")]
+fn provider() -> rustls::crypto::CryptoProvider {
+    ring::default_provider()
 }

@@ -1,8 +1,6 @@
 //! Quarry on `verbs;ofi_rxm`. `tools/test-verbs` runs these tests one at a time, as root, in a virtual machine with a
 //! software RDMA card. No variable of libfabric is set there.
 
-#![expect(clippy::unwrap_used, reason = "tests may panic")]
-
 mod closing;
 mod commands;
 mod fences;

@@ -134,7 +134,7 @@ mod tests {
             paths.record_success(other, Direction::Write);
             tokio::select! {
                 () = probe_timeout(&paths, NODE, limits, began + deadline_ms * MS) => {}
-                never = paths.pace_write(other, Duration::ZERO) => match never {},
+                never = paths.pace_write(other, Duration::ZERO) => never,
             }
             assert_eq!(began.elapsed(), expected_ms * MS);
         }

@@ -14,7 +14,6 @@ use quarry_fabric::{
 };
 use quarry_wire::{ids::NodeId, limits::RAILS_MAX};
 use std::{
-    convert::Infallible,
     pin::{Pin, pin},
     sync::Arc,
     time::Duration,
@@ -121,8 +120,8 @@ impl Endpoints {
         let outcome = tokio::select! {
             biased;
             outcome = self.settings.guard(node, endpoint, transfer) => outcome,
-            never = abort, if self.paths().limits().is_some() => match never {},
-            never = stalled, if has_rail_failed.is_some() => match never {},
+            never = abort, if self.paths().limits().is_some() => never,
+            never = stalled, if has_rail_failed.is_some() => never,
         };
         if has_rail_failed.is_some() && began.elapsed() >= rails::LAG_MIN {
             self.check_pace(id, None);
@@ -134,7 +133,7 @@ impl Endpoints {
     }
 
     /// Has the rail probed while nothing completes on it, and aborts `endpoint` once the rail has failed.
-    async fn abort_when_rail_fails(&self, id: EndpointId, endpoint: &ClientEndpoint) -> Infallible {
+    async fn abort_when_rail_fails(&self, id: EndpointId, endpoint: &ClientEndpoint) -> ! {
         let EndpointId { node, direction, rail, .. } = id;
         let stall = rails::monitor::stall(&self.session);
         loop {
@@ -176,7 +175,7 @@ impl Endpoints {
     }
 
     /// Aborts `endpoint` once its path is skipped. Dropping the transfer would not release its buffer.
-    async fn abort_when_skipped(&self, node: NodeId, traffic: Traffic, endpoint: &ClientEndpoint) -> Infallible {
+    async fn abort_when_skipped(&self, node: NodeId, traffic: Traffic, endpoint: &ClientEndpoint) -> ! {
         loop {
             self.paths().until_skipped(node, traffic).await;
             endpoint.abort();

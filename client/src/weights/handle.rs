@@ -178,7 +178,7 @@ impl Weights {
     pub async fn servers(&self) -> Result<Vec<ServerInfo>, WeightsError> {
         let describe = |v1::HeadReader { version: random, server: name, step, error }| ServerInfo {
             name,
-            version: Some(VersionId { step, random }).filter(|_| random != 0),
+            version: (random != 0).then_some(VersionId { step, random }),
             error,
         };
         Ok(self.model.readers().await?.readers.into_iter().filter(|it| !it.server.is_empty()).map(describe).collect())

@@ -102,7 +102,7 @@ impl HolderWriter<'_> {
         tokio::select! {
             biased;
             written = self.write_parts(slot, frames, until, alone) => written,
-            never = self.session.control.paths.pace_write(self.holder.node, transfer_time(frames.bytes())) => match never {},
+            never = self.session.control.paths.pace_write(self.holder.node, transfer_time(frames.bytes())) => never,
         }
     }
 

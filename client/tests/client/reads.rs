@@ -179,7 +179,7 @@ impl Clock for JumpingClock {
     }
     fn boot(&self) -> Duration {
         let last =
-            self.readings.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |readings| readings.checked_sub(1)) == Ok(1);
+            self.readings.try_update(Ordering::SeqCst, Ordering::SeqCst, |readings| readings.checked_sub(1)) == Ok(1);
         if last {
             self.ahead_ms.fetch_add(6_000, Ordering::SeqCst);
         }

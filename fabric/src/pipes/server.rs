@@ -10,7 +10,6 @@ use crate::{Endpoint, FabricAddress, backend::raw::Direction};
 use parking_lot::Mutex;
 use std::{
     collections::{HashMap, VecDeque},
-    convert::Infallible,
     fmt,
     fs::{self, Permissions},
     io::{self, ErrorKind},
@@ -122,7 +121,7 @@ impl PipeServer {
     ///
     /// # Errors
     /// If the runtime cannot watch the socket.
-    pub async fn run(self: Arc<Self>) -> io::Result<Infallible> {
+    pub async fn run(self: Arc<Self>) -> io::Result<!> {
         let listener = UnixListener::from_std(self.listener.try_clone()?)?;
         loop {
             match listener.accept().await {
@@ -186,7 +185,7 @@ impl fmt::Debug for PipeServer {
 }
 
 /// Runs the transfers of one channel until one fails. Blocks.
-fn serve(channel: &Arc<Channel>, endpoints: &Endpoints) -> io::Result<Infallible> {
+fn serve(channel: &Arc<Channel>, endpoints: &Endpoints) -> io::Result<!> {
     loop {
         let request = channel.next_request()?;
         let windows = endpoints.lock().get(&request.endpoint).and_then(Weak::upgrade);

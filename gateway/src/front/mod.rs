@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | `pipeline` | the order of the steps below |
 //! | `exchange` | the state of one request |
+//! | `library` | the settings of `s3s` in both passes |
 //! | `signature` | before `s3s`: the signature is SigV4, and covers every header that has an effect |
 //! | `verify` | the first pass |
 //! | `access` | in the second pass, before the body: the operation is supported, and the caller may use it |
@@ -14,6 +15,7 @@ mod access;
 mod body;
 mod chunks;
 mod exchange;
+mod library;
 mod pipeline;
 mod reply;
 mod signature;
@@ -23,4 +25,3 @@ pub(crate) use exchange::Exchange;
 pub(crate) use pipeline::Front;
 
 use exchange::Progress;
-use pipeline::NamespaceNames;

@@ -6,7 +6,7 @@
 use super::{
     Exchange, Progress,
     access::{self, Access},
-    body, reply, signature,
+    body, library, reply, signature,
     verify::{Signatures, Verified},
 };
 use crate::{
@@ -25,11 +25,7 @@ use hyper::body::Incoming;
 use metrics::{counter, histogram};
 use parking_lot::Mutex;
 use quarry_client::Client;
-use s3s::{
-    Body, S3Result,
-    service::{S3Service, S3ServiceBuilder},
-    validation::NameValidation,
-};
+use s3s::{Body, S3Result, service::S3Service};
 use std::{
     fs::File,
     sync::{
@@ -54,8 +50,7 @@ impl Front {
         let budget = Budget::new(settings.buffer_bytes);
         let store = Store::new(client, settings, budget.clone())?;
         let access = Access::new(settings, budget)?;
-        let mut builder = S3ServiceBuilder::new(store.clone());
-        builder.set_validation(NamespaceNames);
+        let mut builder = library::builder(store.clone());
         // `s3s` asks for admission only if it has keys, although this pass brings no signature.
         builder.set_auth(access.clone());
         builder.set_access(access.clone());
@@ -131,14 +126,5 @@ impl Front {
         let mut response = Response::new(Body::empty());
         *response.headers_mut() = self.store.persist(&bucket, &key, &exchange.plain.headers).await?;
         Ok(response)
-    }
-}
-
-/// Lets the cluster judge the names of buckets: it allows more than S3 does.
-pub(super) struct NamespaceNames;
-
-impl NameValidation for NamespaceNames {
-    fn validate_bucket_name(&self, name: &str) -> bool {
-        !name.is_empty()
     }
 }

@@ -1,7 +1,7 @@
 //! Refuses the forms of authentication that `s3s` accepts but the gateway does not. No I/O.
 //!
-//! `s3s` verifies a signature over the headers that the request lists, and then acts on all headers. Without this
-//! check, the holder of a presigned put could add `x-amz-copy-source` and read other objects.
+//! A signature covers only the headers that the request lists. Without this check, the holder of a presigned put could
+//! add one that changes its effect, such as `x-quarry-upload`.
 
 use crate::rules::{
     errors::{refuse, unsupported},

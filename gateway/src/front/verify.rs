@@ -3,17 +3,14 @@
 //! `s3s` parses the same headers that it has verified, and refuses many that S3 accepts, such as `Expires: 0`. A route
 //! that takes every request stops it between the two steps.
 
-use super::{NamespaceNames, access::Access, reply};
+use super::{access::Access, library, reply};
 use crate::rules::headers::{CONTENT_SHA256, DECODED_LENGTH, decode, text};
 use async_trait::async_trait;
 use http::{Extensions, HeaderMap, HeaderValue, Method, Request, Response, Uri, request::Parts};
 use parking_lot::Mutex;
 use quarry_client::OBJECT_BYTES_MAX;
 use s3s::{
-    Body, S3, S3Request, S3Response, S3Result, TrailingHeaders,
-    auth::Credentials,
-    route::S3Route,
-    service::{S3Service, S3ServiceBuilder},
+    Body, S3, S3Request, S3Response, S3Result, TrailingHeaders, auth::Credentials, route::S3Route, service::S3Service,
 };
 use std::sync::Arc;
 
@@ -32,8 +29,7 @@ type Slot = Arc<Mutex<Option<Verified>>>;
 
 impl Signatures {
     pub(super) fn new(keys: Access) -> Self {
-        let mut builder = S3ServiceBuilder::new(Stop);
-        builder.set_validation(NamespaceNames);
+        let mut builder = library::builder(Stop);
         builder.set_auth(keys);
         builder.set_route(Stop);
         Self(builder.build())
@@ -42,7 +38,7 @@ impl Signatures {
     /// The inner error is the refusal of `s3s`, which exists only as a reply.
     pub(super) async fn verify(&self, mut head: Parts, body: Body) -> S3Result<Result<Verified, Response<Body>>> {
         if text(&head.headers, CONTENT_SHA256)?.is_some_and(|payload| payload.starts_with("STREAMING-")) {
-            // `s3s` requires this header, but only as a hint. The operations do not see it.
+            // `s3s` requires this header. The operations do not see it, and `Input` accepts a shorter body.
             head.headers.entry(DECODED_LENGTH).or_insert_with(|| OBJECT_BYTES_MAX.into());
         } else if !head.headers.contains_key("content-length") {
             // `s3s` refuses a body without a length. The signature covers only the stated hash, which the body's reader

@@ -17,7 +17,9 @@ fn load(TlsSettings { certificate, key }: &TlsSettings) -> Result<ServerConfig, 
         .map_err(|error| format!("cannot read the certificates in {}: {error}", certificate.display()))?;
     let secret = PrivateKeyDer::from_pem_file(key)
         .map_err(|error| format!("cannot read a private key in {}: {error}", key.display()))?;
-    ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+    #[expect(deprecated, reason = "ring has no post-quantum key exchange, but it is the only provider")]
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, secret))
         .map_err(|error| format!("cannot use {} with {}: {error}", certificate.display(), key.display()))

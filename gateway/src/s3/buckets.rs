@@ -33,7 +33,7 @@ pub(super) async fn list(store: &Store, request: S3Request<dto::ListBucketsInput
         names.push(name);
     }
     // The cluster does not record when a namespace was created, but clients need a date.
-    let bucket = |name| dto::Bucket { name: Some(name), creation_date: Some(Default::default()), bucket_region: None };
+    let bucket = |name| dto::Bucket { name: Some(name), creation_date: Some(Default::default()), ..Default::default() };
     let buckets = Some(names.into_iter().map(bucket).collect());
     let owner = Some(owner());
     Ok(S3Response::new(dto::ListBucketsOutput { buckets, continuation_token, owner, prefix: request.input.prefix }))
@@ -131,7 +131,7 @@ async fn create_again(store: &Store, name: &str, headers: &HeaderMap) -> Reply<d
 }
 
 fn created(name: &str) -> S3Response<dto::CreateBucketOutput> {
-    S3Response::new(dto::CreateBucketOutput { location: Some(format!("/{name}")) })
+    S3Response::new(dto::CreateBucketOutput { location: Some(format!("/{name}")), bucket_arn: None })
 }
 
 pub(super) async fn delete(

@@ -21,8 +21,8 @@ use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream::BoxStream};
 use http::HeaderMap;
 use quarry_client::{DigestKind, Digests, OBJECT_BYTES_MAX, Object, ObjectError, ObjectKey, ObjectOptions};
-use s3s::{S3Request, S3Result, TrailingHeaders, dto};
-use std::{mem, ops::Range};
+use s3s::{S3Request, S3Result, TrailingHeaders, dto, stream::aws_chunked_stream::AwsChunkedStreamError};
+use std::{future::ready, mem, ops::Range};
 
 pub(super) struct Input {
     chunks: BoxStream<'static, S3Result<Bytes>>,
@@ -59,7 +59,13 @@ impl Input {
             Some(_) => (403, "SignatureDoesNotMatch", "a chunk does not match its signature"),
             None => (400, "XAmzContentSHA256Mismatch", "the body does not match x-amz-content-sha256"),
         };
-        let chunks = futures::stream::iter(body).flatten().map_err(move |_| refuse(status, code, why)).fuse().boxed();
+        // `front` passes only whole chunks, so `s3s` reports an incomplete body only after it has verified the last one.
+        // It then misses the length that `front` has made up, or an announced one, which `receive` compares.
+        let chunks = futures::stream::iter(body).flatten().take_while(|chunk| {
+            let error = chunk.as_ref().err().and_then(|error| error.downcast_ref());
+            ready(!matches!(error, Some(AwsChunkedStreamError::Incomplete)))
+        });
+        let chunks = chunks.map_err(move |_| refuse(status, code, why)).fuse().boxed();
         // `s3s` checks the payload's SHA-256 only in a signed request with a length.
         let checks_payload = request.credentials.is_none() || (length.is_none() && !is_chunked);
         let verifier = Some(Hashing::new(Verifier::new(headers, true, checks_payload)?));

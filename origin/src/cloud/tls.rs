@@ -28,6 +28,7 @@ pub(super) fn config(file: Option<&Path>, extra: Option<&Path>) -> Result<Client
         configured.extend(found);
     }
 
+    #[expect(deprecated, reason = "ring has no post-quantum key exchange, but it is the only provider")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder = ClientConfig::builder_with_provider(Arc::clone(&provider));
     let builder = builder.with_safe_default_protocol_versions().expect("ring supports them");

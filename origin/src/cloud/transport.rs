@@ -203,7 +203,7 @@ async fn connect_with(settings: &Settings, default_ca_bundle: Option<PathBuf>) -
     tcp.set_keepalive(Some(Duration::from_secs(30)));
     let variable = |names| settings.variable(names).unwrap_or_default();
     let proxies = Matcher::builder().https(variable(&["HTTPS_PROXY", "https_proxy"]));
-    let proxies = Arc::new(proxies.no(variable(&["NO_PROXY", "no_proxy"])).build());
+    let proxies = Arc::new(proxies.no(variable(&["NO_PROXY", "no_proxy"])).build_lossy());
 
     let connector = HttpsConnector::from((Connector { tcp, proxies }, tls));
     let mut builder = Client::builder(TokioExecutor::new());

@@ -142,6 +142,7 @@ fn serve_self_signed(name: &str, last_year: i32) -> Result<(String, String), Box
     let keys = KeyPair::generate()?;
     let certificate = terms.self_signed(&keys)?;
 
+    #[expect(deprecated, reason = "ring has no post-quantum key exchange, but it is the only provider")]
     let config = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
         .with_safe_default_protocol_versions()?
         .with_no_client_auth()

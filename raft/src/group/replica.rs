@@ -60,6 +60,8 @@ pub(crate) struct Cell {
     /// The state machine fault that stopped the group, if any.
     faults: Arc<Faults>,
     cadence: Arc<Mutex<Cadence>>,
+    /// Shared with `state`, but outside its lock, because a reader of the machine may query the status.
+    term_began: Arc<Mutex<Option<LogId>>>,
     pub(super) newest_leader: NewestLeader,
 }
 
@@ -68,7 +70,7 @@ struct State {
     applied: Option<LogId>,
     members: StoredMembership,
     /// The first applied entry of the newest term: its leader's blank entry.
-    term_began: Option<LogId>,
+    term_began: Arc<Mutex<Option<LogId>>>,
     /// Pending `freeze_at` requests with their indexes.
     awaited: Vec<(u64, oneshot::Sender<FrozenState>)>,
 }
@@ -85,11 +87,12 @@ impl Cell {
             machine: Box::new(machine.clone()),
             applied: None,
             members: StoredMembership::default(),
-            term_began: None,
+            term_began: Arc::default(),
             awaited: Vec::new(),
         };
         let applied = watch::Sender::new(0);
         Arc::new(Self {
+            term_began: Arc::clone(&state.term_began),
             state: RwLock::new(state),
             empty: Box::new(machine),
             applied,
@@ -114,8 +117,7 @@ impl Cell {
 
     /// The first index of `term`, once that entry is applied.
     pub(crate) fn term_began(&self, term: u64) -> Option<LogIndex> {
-        // Lock recursively: a reader of the machine may query the status.
-        let began = self.state.read_recursive().term_began?;
+        let began = (*self.term_began.lock())?;
         if term_of(&began) == term { Some(LogIndex(began.index())) } else { None }
     }
 
@@ -194,9 +196,11 @@ impl Cell {
 
 impl State {
     fn advance(&mut self, to: LogId) {
-        if self.term_began.as_ref().map(term_of) != Some(term_of(&to)) {
-            self.term_began = Some(to);
+        let mut began = self.term_began.lock();
+        if began.as_ref().map(term_of) != Some(term_of(&to)) {
+            *began = Some(to);
         }
+        drop(began);
         self.applied = Some(to);
         if !self.awaited.is_empty() {
             self.serve_awaited();

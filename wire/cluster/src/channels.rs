@@ -49,7 +49,6 @@ impl Link {
 
     /// Like [`Link::call`]. A caller that drops the call at its deadline clears `sets_timer`, because a second timer
     /// would cost a system call.
-    #[must_use]
     pub fn send<'a>(&'a self, call: &'a Encoded, deadline: Instant, sets_timer: bool) -> Pending<'a> {
         Box::pin(self.peer.call(call, deadline, sets_timer))
     }

@@ -105,7 +105,6 @@ impl Encoded {
     }
 
     /// Like [`Rpc::send`].
-    #[must_use]
     pub fn send(&self, channel: Channel, deadline: Option<Instant>) -> Pending<'_> {
         Box::pin(async move {
             let mut grpc = Grpc::new(InterceptedService::new(channel, Announce));

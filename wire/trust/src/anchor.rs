@@ -30,6 +30,7 @@ pub fn issuer(cluster: ClusterUuid) -> String {
 }
 
 /// The crypto provider for all TLS connections.
+#[expect(deprecated, reason = "ring has no post-quantum key exchange, but it is the only provider")]
 pub(crate) fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }

@@ -409,6 +409,9 @@ def test_signed_chunks_are_verified_and_limited(
     assert send(gateway, "PUT", path, headers, body).status == 200
     assert send(gateway, "PUT", path, headers, body.replace(b"rest", b"evil")).code == "SignatureDoesNotMatch"
     assert send(gateway, "PUT", path, headers, b"80000" + body).code == "EntityTooLarge"
+    first, last = body[: body.index(b"good") + 6], body[body.rindex(b"0;") :]
+    for end, code in (b"", "IncompleteBody"), (last, "SignatureDoesNotMatch"), (last[:-2], "SignatureDoesNotMatch"):
+        assert send(gateway, "PUT", path, headers, first + end).code == code
     assert read(s3, bucket, "key") == b"goodrest"
 
 
@@ -490,6 +493,8 @@ def test_a_slow_client_is_cut_off(cluster: LocalCluster, bucket: str) -> None:
 
         with dial(own.gateway) as idle:
             eventually(times_out)
+            # Unlike S3, the gateway admits a single put of over 5 GiB.
+            assert call(own.gateway, "PUT", path, {"content-length": str(6 << 30)}).code != "EntityTooLarge"
             assert idle.recv(1) == b""
 
 

@@ -2,7 +2,7 @@
 //!
 //! The timeout of such a step says nothing about the cluster. A timer ticks beside the step, and its delays add up.
 
-use std::{cell::Cell, convert::Infallible, time::Duration};
+use std::{cell::Cell, time::Duration};
 use tokio::time::{Instant, sleep_until};
 
 const TICKS_PER_BUDGET: u32 = 16;
@@ -27,7 +27,7 @@ pub(super) async fn measure<T>(budget: Duration, step: impl Future<Output = T>) 
         tokio::select! {
             biased;
             result = step => result,
-            never = tick(period) => match never {},
+            never = tick(period) => never,
         }
     };
     TICKS.scope(Cell::new(Ticks { next: Instant::now() + period, delays: Duration::ZERO }), measured).await
@@ -38,7 +38,7 @@ pub(super) fn so_far() -> Duration {
     TICKS.try_with(Cell::get).map_or(Duration::ZERO, |ticks| ticks.delays + ticks.next.elapsed())
 }
 
-async fn tick(period: Duration) -> Infallible {
+async fn tick(period: Duration) -> ! {
     loop {
         sleep_until(TICKS.with(Cell::get).next).await;
         let ticks = Ticks { next: Instant::now() + period, delays: so_far() };

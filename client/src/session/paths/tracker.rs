@@ -11,7 +11,6 @@ use quarry_proto::v1::PathFault;
 use quarry_wire::ids::NodeId;
 use std::{
     collections::{BTreeMap, BTreeSet},
-    convert::Infallible,
     future::pending,
     sync::{
         OnceLock,
@@ -138,8 +137,8 @@ impl Paths {
 
     /// Runs beside a write that should take `transfer`. Has it skipped if it lags far behind the writes to other nodes,
     /// which leaves time to write its values again.
-    pub(crate) async fn pace_write(&self, node: NodeId, transfer: Duration) -> Infallible {
-        let Some(limits) = self.limits() else { return pending().await };
+    pub(crate) async fn pace_write(&self, node: NodeId, transfer: Duration) -> ! {
+        let Some(limits) = self.limits() else { pending::<!>().await };
         let began = Instant::now();
         loop {
             sleep(limits.pause).await;
@@ -247,7 +246,7 @@ mod tests {
         (2..5).for_each(|other| paths.record_success(NodeId(other), Direction::Write));
         tokio::select! {
             () = paths.until_skipped(NODE, WRITE) => {}
-            never = paths.pace_write(NODE, Duration::ZERO) => match never {},
+            never = paths.pace_write(NODE, Duration::ZERO) => never,
         }
         assert_eq!(began.elapsed(), LIMIT);
         assert!(!paths.skips(NODE, READ), "its copies may still arrive in time");

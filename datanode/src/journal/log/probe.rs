@@ -42,10 +42,10 @@ impl Log {
 /// Fills whole blocks by xorshift. A file system or a drive that compresses would write zeros in no time.
 fn fill_with_noise(blocks: &mut [u8], seed: u32) {
     let mut state = !u64::from(seed);
-    for word in blocks.chunks_exact_mut(size_of::<u64>()) {
+    for word in blocks.as_chunks_mut().0 {
         state ^= state << 13;
         state ^= state >> 7;
         state ^= state << 17;
-        word.copy_from_slice(&state.to_le_bytes());
+        *word = state.to_le_bytes();
     }
 }

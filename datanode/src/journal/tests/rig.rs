@@ -91,8 +91,8 @@ impl Rig {
     pub(crate) fn plain_files(&self) -> Vec<String> {
         let is_plain = |(file, _): &(String, u64)| {
             let bytes = self.file(file);
-            let is_payload = |part: &[u8]| part.iter().all(|byte| matches!(byte, b'<' | b'>' | b'0'..=b'9'));
-            bytes.chunks_exact(12).any(is_payload)
+            let is_payload = |part: &[u8; 12]| part.iter().all(|byte| matches!(byte, b'<' | b'>' | b'0'..=b'9'));
+            bytes.as_chunks().0.iter().any(is_payload)
                 || (0..bytes.len()).any(|at| matches!(bytes[at..], [b'k', b'e', b'y', b'-', b'0'..=b'2', ..]))
         };
         self.disk.list().unwrap().into_iter().filter(is_plain).map(|(file, _)| file).collect()

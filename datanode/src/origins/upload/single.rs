@@ -45,7 +45,7 @@ impl Stager {
         };
         let sent = tokio::select! {
             biased;
-            never = self.throttle.watch() => match never {},
+            never = self.throttle.watch() => never,
             sent = self.send_whole(&namespace, plan, OriginTime(commit.not_after_ms), deadline) => sent,
         };
         Ok(sent.unwrap_or_else(|error| Change::Failed(error).into()))

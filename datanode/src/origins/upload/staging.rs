@@ -135,7 +135,7 @@ impl Stager {
         let _in_flight = PartInFlight::new();
         let staged = tokio::select! {
             biased;
-            never = self.throttle.watch() => match never {},
+            never = self.throttle.watch() => never,
             staged = self.supervise(&namespace, plan) => staged,
         };
         match staged {

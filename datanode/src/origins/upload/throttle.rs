@@ -9,7 +9,6 @@
 use crate::{memory::store::Store, origins::metrics};
 use parking_lot::Mutex;
 use std::{
-    convert::Infallible,
     fs,
     num::NonZero,
     sync::{
@@ -82,7 +81,7 @@ impl Throttle {
     }
 
     /// Keeps the throttle up to date. Each running part polls this on the main runtime, so an idle node samples nothing.
-    pub(crate) async fn watch(&self) -> Infallible {
+    pub(crate) async fn watch(&self) -> ! {
         loop {
             sleep_until(self.update()).await;
         }

@@ -118,7 +118,7 @@ struct Reader {
 
 fn unhex(text: &[u8]) -> Vec<u8> {
     let digit = |digit: u8| if digit <= b'9' { digit - b'0' } else { digit - b'a' + 10 };
-    text.chunks_exact(4).map(|it| digit(it[2]) << 4 | digit(it[3])).collect()
+    text.as_chunks::<4>().0.iter().map(|it| digit(it[2]) << 4 | digit(it[3])).collect()
 }
 
 /// The substrings between the delimiters, in order.

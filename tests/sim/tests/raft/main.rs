@@ -1,7 +1,5 @@
 //! Raft alone, on simulated disks, links and time.
 
-#![expect(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
-
 mod election_order;
 mod leader_lease;
 

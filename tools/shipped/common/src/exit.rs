@@ -183,7 +183,6 @@ impl Failure {
 }
 
 /// Reports a parse error in the output format that the command line selects, or prints the requested help or version.
-#[must_use]
 pub fn usage(error: &clap::Error, program: &str) -> ExitCode {
     if matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion) {
         // A closed pipe is not an error.

@@ -28,7 +28,6 @@ const PROGRAM: &str = "quarry";
 const EXIT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3);
 
 /// Runs the command line of this process.
-#[must_use]
 pub fn main() -> ExitCode {
     // This changes the environment, so it must run before any other thread starts.
     quarry_fabric::prepare_environment();

@@ -36,7 +36,7 @@ impl Budget {
     pub(crate) fn take(self: &Arc<Self>, amount: usize) -> Result<BudgetPermit, OverLimit> {
         let fits = |taken: usize| taken.checked_add(amount).filter(|sum| *sum <= self.limit);
         let found = |taken: usize| OverLimit { limit: self.limit, found: taken.saturating_add(amount) };
-        self.taken.fetch_update(Relaxed, Relaxed, fits).map_err(found)?;
+        self.taken.try_update(Relaxed, Relaxed, fits).map_err(found)?;
         Ok(self.hold(amount))
     }
 

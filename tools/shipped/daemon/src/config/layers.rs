@@ -111,7 +111,8 @@ impl Override {
     /// Guesses the type of `text`: number, boolean, list or string. [`Self::retype_as_string`] corrects a wrong guess.
     fn read(key: &str, text: &str) -> Self {
         let text = text.trim();
-        let value = match text.parse().unwrap_or_else(|never: std::convert::Infallible| match never {}) {
+        let Ok(guess) = text.parse();
+        let value = match guess {
             // figment reads `'a'` as a character, but no setting has that type.
             Value::Char(..) => Value::from(text),
             value => value,
@@ -289,9 +290,10 @@ fn explain(path: &Path, settings: &Figment, error: figment::Error) -> ConfigErro
     let Some(first) = error.into_iter().next() else {
         return ConfigError::Layout { path: path.to_owned(), why: "it is empty".to_owned() };
     };
-    let origin = match &first.metadata {
-        Some(metadata) if [ENVIRONMENT, FLAGS].contains(&&*metadata.name) => metadata.name.clone().into_owned(),
-        Some(_) | None => format!("in {}", path.display()),
+    // An error in a section has several origins if several layers set its keys.
+    let origin = match first.origins() {
+        [only] if [ENVIRONMENT, FLAGS].contains(&&*only.metadata.name) => only.metadata.name.to_string(),
+        _ => format!("in {}", path.display()),
     };
     // Where figment failed: at a key such as `cache.size`, in a section such as `cache`, or, if empty, at the top
     // level.

@@ -37,5 +37,4 @@ pub use schema::{
 pub use validate::{ConfigFile, check_region_bytes};
 
 #[cfg(test)]
-#[expect(clippy::result_large_err, reason = "figment's Jail wants closures with figment's own error")]
 mod tests;

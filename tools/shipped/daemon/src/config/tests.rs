@@ -16,7 +16,7 @@ const META: &str = r#"
 const DATA: &str = "version = 1\n[node]\ncluster = 'c'\nkey = 'k'\ndata_dir = 'd'\nlisten = '127.0.0.1:1'\n\
     [memory]\nregion_bytes = [1073741824]\n";
 
-fn in_jail(run: impl FnOnce(&mut Jail) -> figment::error::Result<()>) {
+fn in_jail(run: impl FnOnce(&mut Jail) -> Result<(), Box<dyn std::error::Error>>) {
     Jail::expect_with(run);
 }
 

@@ -148,7 +148,7 @@ fn base64(text: &str) -> Vec<u8> {
 async fn load(cluster: Cluster, worker: usize) {
     let client = Client::connect(cluster, Options::default()).await.unwrap();
     let blocks = client.create_namespace(NamespaceSpec::cache(format!("blocks-{worker}"))).await.unwrap();
-    for round in 0_usize.. {
+    for round in 0..usize::MAX {
         // Errors are ignored: the page only needs some traffic.
         let item = |part: usize| {
             let key = Key::new(format!("block-{round}-{part}")).unwrap();
