@@ -17,7 +17,7 @@ from ._objects.reader import AsyncObjectReader, ObjectReader
 from ._objects.run import AsyncRun, Checkpoint, Run
 from ._objects.writer import AsyncObjectWriter, ObjectWriter
 from ._pin import AsyncPin, Pin
-from ._weights.handle import HeldVersion, Reporter, Server, Version, Weights
+from ._weights.handle import AsyncHeldVersion, AsyncWeights, HeldVersion, Reporter, Server, Version, Weights
 from ._weights.slices import Slice, TensorInfo
 from .errors import (
     AlreadyExistsError,
@@ -51,6 +51,7 @@ __version__ = _native.VERSION
 __all__ = [
     "AlreadyExistsError",
     "AsyncClient",
+    "AsyncHeldVersion",
     "AsyncMultipart",
     "AsyncNamespace",
     "AsyncObjectReader",
@@ -58,6 +59,7 @@ __all__ = [
     "AsyncObjects",
     "AsyncPin",
     "AsyncRun",
+    "AsyncWeights",
     "BatchError",
     "BatchUnavailableError",
     "Checkpoint",

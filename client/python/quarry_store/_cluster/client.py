@@ -15,7 +15,7 @@ from .._core.stats import Stats
 from .._namespace import AsyncNamespace, Namespace
 from .._objects.handles import AsyncObjects, Objects, create_objects
 from .._objects.options import NamespaceChange, ObjectsOptions, check_min_copies, in_seconds
-from .._weights.handle import Weights
+from .._weights.handle import AsyncWeights, Weights
 
 
 class _Base:
@@ -166,6 +166,10 @@ class AsyncClient(_Base):
     async def objects(self, name: str, *, timeout: float | None = None) -> AsyncObjects:
         """See `Client.objects`."""
         return AsyncObjects(await run(self._native.objects(name, timeout)), self._link)
+
+    async def weights(self, namespace: str, model: str, *, timeout: float | None = None) -> AsyncWeights:
+        """See `Client.weights`."""
+        return AsyncWeights(await run(self._native.weights(namespace, model, timeout)), self._link, namespace, model)
 
     async def create_objects(
         self, name: str, *, exist_ok: bool = False, timeout: float | None = None, **settings: Unpack[ObjectsOptions]

@@ -5,6 +5,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any, Self
 
 from .. import _native
+from .._core.calls import Blocking, Steps, complete, complete_async, run
 from .._core.link import Handle, Link
 from ..errors import InvalidArgumentError
 from .slices import Model, TensorInfo
@@ -41,9 +42,7 @@ class Server:
 
 
 @dataclass(frozen=True, eq=False)
-class HeldVersion(Version):
-    """A version that stays in the cluster until `release`, or the end of a `with` block."""
-
+class _Held(Version):
     _hold: _native.Hold = field(repr=False)
 
     @cached_property
@@ -53,12 +52,7 @@ class HeldVersion(Version):
 
         return {name: TensorInfo(DTYPES[dtype], tuple(shape)) for name, dtype, shape in self._hold.tensors()}
 
-    def read_into(self, model: Model) -> None:
-        """Fills a module or a state dict. Of a `DTensor` or a `Slice`, it reads only this process's slice.
-
-        The tensors may have any type and device. A name or shape that the version lacks raises `InvalidArgumentError`
-        before anything is written. After any other error, some tensors may be filled in part.
-        """
+    def _read_into(self, model: Model) -> Steps[None]:
         from .tensors import bytes_of, describe, is_usable, on_host, slices_of
 
         slices, targets = [], []
@@ -71,10 +65,14 @@ class HeldVersion(Version):
         # A state dict lists a tied weight under each of its names.
         first = {(it.data_ptr(), it.nbytes): index for index, it in reversed(list(enumerate(targets)))}
         chosen = sorted(first.values())
-        self._hold.read_into(describe(slices[it] for it in chosen), [bytes_of(targets[it]) for it in chosen]).wait()
-        for (_, part, _), target in zip(slices, targets, strict=True):
-            if target is not part.tensor:
-                part.tensor.copy_(target)
+        yield self._hold.read_into(describe(slices[it] for it in chosen), [bytes_of(targets[it]) for it in chosen])
+
+        def convert() -> None:
+            for (_, part, _), target in zip(slices, targets, strict=True):
+                if target is not part.tensor:
+                    part.tensor.copy_(target)
+
+        yield Blocking(convert)
 
     def release(self) -> None:
         """Lets the version go."""
@@ -85,6 +83,28 @@ class HeldVersion(Version):
 
     def __exit__(self, *exception: object) -> None:
         self.release()
+
+
+@dataclass(frozen=True, eq=False)
+class HeldVersion(_Held):
+    """A version that stays in the cluster until `release`, or the end of a `with` block."""
+
+    def read_into(self, model: Model) -> None:
+        """Fills a module or a state dict. Of a `DTensor` or a `Slice`, it reads only this process's slice.
+
+        The tensors may have any type and device. A name or shape that the version lacks raises `InvalidArgumentError`
+        before anything is written. After any other error, some tensors may be filled in part.
+        """
+        complete(self._read_into(model))
+
+
+@dataclass(frozen=True, eq=False)
+class AsyncHeldVersion(_Held):
+    """`HeldVersion` for asyncio."""
+
+    async def read_into(self, model: Model) -> None:
+        """See `HeldVersion.read_into`."""
+        await complete_async(self._read_into(model))
 
 
 class Reporter:
@@ -108,16 +128,24 @@ class Reporter:
         self.close()
 
 
-class Weights(Handle[_native.Weights]):
-    """The versions of one model, from `Client.weights`. Only `publish` and `activate` need the role `writer`."""
-
+class _Base(Handle[_native.Weights]):
     def __init__(self, native: _native.Weights, link: Link, namespace: str, model: str) -> None:
         super().__init__(native, link)
         self._names = namespace, model
-        self._publisher: Publisher | None = None
 
     def _reopen(self, client: _native.Client) -> _native.Weights:
         return client.weights(*self._names, None).wait()
+
+    def _served(self, version: Version | str | None, servers: int, timeout: float) -> "_native.Call[object]":
+        if servers < 0:
+            raise InvalidArgumentError(f"servers must not be negative, found {servers}")
+        return self._native.wait_until_served(_id(version), servers, timeout)
+
+
+class Weights(_Base):
+    """The versions of one model, from `Client.weights`. Only `publish` and `activate` need the role `writer`."""
+
+    _publisher: "Publisher | None" = None
 
     def __getstate__(self) -> dict[str, Any]:
         return super().__getstate__() | {"_publisher": None}
@@ -150,9 +178,7 @@ class Weights(Handle[_native.Weights]):
 
         Raises `LostError` if the cluster has lost the current version, and `DeadlineError` after `timeout` seconds.
         """
-        if servers < 0:
-            raise InvalidArgumentError(f"servers must not be negative, found {servers}")
-        self._native.wait_until_served(_id(version), servers, timeout).wait()
+        self._served(version, servers, timeout).wait()
 
     def wait(self, after: Version | str | None = None, *, timeout: float = _WAIT_SECONDS) -> HeldVersion:
         """Holds the current version, once there is one other than `after`. Raises `DeadlineError` if none comes."""
@@ -177,6 +203,42 @@ class Weights(Handle[_native.Weights]):
     def report(self, server: str) -> Reporter:
         """Enters a server of your own in the list of `servers`. The plug-ins for the engines do this by themselves."""
         return Reporter(self._native.report(server).wait())
+
+
+class AsyncWeights(_Base):
+    """`Weights` for asyncio. It has no `publish`, because the ranks' collectives belong on the trainer's own thread."""
+
+    async def wait_until_served(
+        self, version: Version | str | None = None, *, servers: int, timeout: float = _WAIT_SECONDS
+    ) -> None:
+        """See `Weights.wait_until_served`."""
+        await run(self._served(version, servers, timeout))
+
+    async def wait(self, after: Version | str | None = None, *, timeout: float = _WAIT_SECONDS) -> AsyncHeldVersion:
+        """See `Weights.wait`."""
+        hold = await run(self._native.wait(_id(after), timeout))
+        return AsyncHeldVersion(**hold.version(), _hold=hold)
+
+    async def open(self, version: Version | str) -> AsyncHeldVersion:
+        """See `Weights.open`."""
+        hold = await run(self._native.open(version if isinstance(version, str) else version.id))
+        return AsyncHeldVersion(**hold.version(), _hold=hold)
+
+    async def versions(self) -> list[Version]:
+        """See `Weights.versions`."""
+        return [Version(**fields) for fields in await run(self._native.versions())]
+
+    async def servers(self) -> list[Server]:
+        """See `Weights.servers`."""
+        return [Server(*fields) for fields in await run(self._native.servers())]
+
+    async def activate(self, version: Version | str) -> None:
+        """See `Weights.activate`."""
+        await run(self._native.activate(version if isinstance(version, str) else version.id))
+
+    async def report(self, server: str) -> Reporter:
+        """See `Weights.report`."""
+        return Reporter(await run(self._native.report(server)))
 
 
 def _id(version: Version | str | None) -> str | None:

@@ -1,5 +1,6 @@
 """Publishing and reading versions of weights. `model/test_live_servers.py` runs the real servers."""
 
+import asyncio
 import json
 import os
 import pickle
@@ -82,6 +83,24 @@ def policy(client: Client, models: str) -> Weights:
 def ranks() -> Iterator[Group]:
     with Group(2) as group:
         yield group
+
+
+def test_asyncio_follows_a_trainer(cluster: LocalCluster, models: str, policy: Weights) -> None:
+    async def follow() -> None:
+        async with await quarry_store.connect_async(cluster.file, timeout=60) as client:
+            own = await client.weights(models, "policy")
+            waiting = asyncio.create_task(own.wait())
+            first = await asyncio.to_thread(policy.publish, state(1), step=1)
+            target = {"layers.0.w": torch.empty(300, 257, dtype=torch.float64)}
+            with await waiting as version, await own.report("follower") as reporter:
+                await version.read_into(target)
+                reporter.set(version)
+                await own.wait_until_served(servers=1)
+                assert [(it.name, it.version) for it in await own.servers()] == [("follower", first.id)]
+            assert torch.equal(target["layers.0.w"], state(1)["layers.0.w"].double())
+            assert await own.versions() == [first]
+
+    asyncio.run(follow())
 
 
 @pytest.mark.parametrize("settings", [{"memory": True, "quota_bytes": 64 * MIB}, {"durable": True}])
