@@ -96,9 +96,9 @@ impl Layout {
         let mut filled = 0;
         for tensor in tensors {
             let size = tensor.bytes()?;
-            match groups.last_mut().filter(|_| filled + size <= bytes) {
-                Some(group) => group.push(Slice::whole(tensor)),
-                None => {
+            match groups.last_mut() {
+                Some(group) if filled + size <= bytes => group.push(Slice::whole(tensor)),
+                _ => {
                     groups.push(vec![Slice::whole(tensor)]);
                     filled = 0;
                 }
@@ -154,8 +154,10 @@ impl Layout {
         }
         let mut covered = 0;
         for Series { tensors: run, cuts, shards } in series {
-            let members = tensors.get(run.clone()).filter(|_| run.start == covered).unwrap_or_default();
-            let first = members.first().ok_or("its series are out of order")?;
+            let (members, first) = match tensors.get(run.clone()) {
+                Some(members @ [first, ..]) if run.start == covered => (members, first),
+                _ => return Err("its series are out of order".to_owned()),
+            };
             first.bytes().map_err(|error| error.to_string())?;
             let is_grid = cuts.len() == first.shape.len() && cuts.iter().all(|it| (1..=2 * CUTS).contains(it));
             if !is_grid || members.iter().any(|it| (&it.dtype, &it.shape) != (&first.dtype, &first.shape)) {

@@ -70,8 +70,10 @@ impl Layout {
 
 /// Cuts a tile along its outermost dimensions until each part has at most `elements_max`.
 fn split(tile: Region, elements_max: usize) -> Vec<Region> {
-    let outermost = tile.0.iter().position(|(start, end)| end - start > 1);
-    let Some(dimension) = outermost.filter(|_| tile.elements() > elements_max) else { return vec![tile] };
+    let dimension = match tile.0.iter().position(|(start, end)| end - start > 1) {
+        Some(outermost) if tile.elements() > elements_max => outermost,
+        _ => return vec![tile],
+    };
     let rows = tile.0[dimension].0..tile.0[dimension].1;
     let rows_max = (elements_max / (tile.elements() / rows.len())).max(1);
     let parts = cut(rows.clone(), rows.len().div_ceil(rows_max));
