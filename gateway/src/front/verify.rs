@@ -52,7 +52,8 @@ impl Signatures {
     async fn pass(&self, mut head: Parts, body: Body) -> S3Result<Result<Verified, Response<Body>>> {
         // Node.js sends Latin-1 and signs UTF-8. `s3s` would leave such a value out of the signature.
         for value in head.headers.values_mut().filter(|value| str::from_utf8(value.as_bytes()).is_err()) {
-            *value = HeaderValue::from_str(&decode(value.as_bytes())).expect("no control character is added");
+            *value =
+                HeaderValue::from_bytes(decode(value.as_bytes()).as_bytes()).expect("no control character is added");
         }
         let slot = Slot::default();
         head.extensions.insert(Arc::clone(&slot));

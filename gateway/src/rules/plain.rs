@@ -64,7 +64,7 @@ impl Plain {
             // A parameter must not become the header with the body's SHA-256. The body is verified only against the
             // header that was sent, so a hash from the query would go unchecked.
             let header = HeaderName::try_from(name).ok().filter(|it| it != CONTENT_SHA256).ok_or_else(unfit)?;
-            let value = HeaderValue::from_str(value.trim()).map_err(|_| unfit())?;
+            let value = HeaderValue::from_bytes(value.trim().as_bytes()).map_err(|_| unfit())?;
             if headers.try_insert(header, value.clone()).map_err(|_| unfit())?.is_some_and(|sent| sent != value) {
                 return Err(unfit());
             }
@@ -171,6 +171,7 @@ mod tests {
         assert_eq!(stated.for_parser().unwrap().0, "/b/k?x-id=Put");
         let filled = plain(&format!("{empty}&x-amz-sdk-checksum-algorithm=CRC32"), &[]).unwrap();
         assert!(!filled.headers.contains_key("x-amz-checksum-crc32"));
+        assert_eq!(plain("/b/k?X-Amz-Meta-A=K%C3%B6ln", &[]).unwrap().headers["x-amz-meta-a"], "Köln".as_bytes());
         assert_eq!(code(plain(empty, &[("x-amz-meta-a", "b c")])), "ok");
         assert_eq!(code(plain(empty, &[("x-amz-meta-a", "other")])), "InvalidArgument");
         assert_eq!(code(plain("/b/k?x-amz-meta-a=%0A1%0A2", &[])), "InvalidArgument");

@@ -67,7 +67,8 @@ impl Request {
         let separator = if self.query.is_empty() { "" } else { "?" };
         let uri = format!("{base}{}{separator}{}", self.path, self.query.join("&"));
         let builder = http::Request::builder().method(&self.method).uri(uri);
-        let request = self.headers.iter().fold(builder, |builder, (name, value)| builder.header(name, value)).body(());
+        let request =
+            self.headers.iter().fold(builder, |builder, (name, value)| builder.header(name, value.as_bytes())).body(());
         let invalid = |error| FailureKind::Refused.because(format!("cannot form a request to the origin: {error}"));
         Ok(request.map_err(invalid)?.into_parts().0)
     }
