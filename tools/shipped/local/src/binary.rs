@@ -16,8 +16,8 @@ use std::{
 pub fn built_binary() -> Result<PathBuf, LocalError> {
     let own =
         std::env::current_exe().map_err(|source| LocalError::Io { path: PathBuf::from("/proc/self/exe"), source })?;
-    // A tool lies in the profile folder, such as `target/debug`, and a test one level below, in `deps`.
-    let folders = own.ancestors().skip(1).take(2);
+    // A tool lies in the profile folder, such as `target/debug`, and a test in its `build/PACKAGE/HASH/out`.
+    let folders = own.ancestors().skip(1).take(5);
     let found = folders.map(|folder| folder.join("quarry")).find(|path| path.is_file());
     let found = found
         .ok_or_else(|| LocalError::Binary { path: own.with_file_name("quarry"), why: "it is not there".to_owned() })?;
