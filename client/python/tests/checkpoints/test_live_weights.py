@@ -6,6 +6,7 @@ import os
 import pickle
 import signal
 import subprocess
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -29,6 +30,7 @@ from quarry_store import (
     Weights,
 )
 from quarry_store._cluster.local import find_command
+from quarry_store._engines.live.source import Source
 from ranks import Failure, Group
 from support import MIB, eventually
 
@@ -83,6 +85,20 @@ def policy(client: Client, models: str) -> Weights:
 def ranks() -> Iterator[Group]:
     with Group(2) as group:
         yield group
+
+
+def test_ctrl_c_ends_the_wait_of_an_engine_that_defers_it(cluster: LocalCluster, models: str) -> None:
+    def defer(*_: object) -> None:
+        pass
+
+    source, before = Source(f"quarry://{models}/policy", str(cluster.file)), signal.signal(signal.SIGINT, defer)
+    try:
+        threading.Timer(1, os.kill, (os.getpid(), signal.SIGINT)).start()
+        with pytest.raises(KeyboardInterrupt):
+            source.hold_current(None, 30)
+        assert signal.getsignal(signal.SIGINT) is defer
+    finally:
+        signal.signal(signal.SIGINT, before)
 
 
 def test_asyncio_follows_a_trainer(cluster: LocalCluster, models: str, policy: Weights) -> None:

@@ -3,7 +3,10 @@
 import logging
 import math
 import re
-from contextlib import suppress
+import signal
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from functools import cached_property
 from typing import Any
 
@@ -24,6 +27,20 @@ _URL = re.compile(r"(?i:quarry)://(?P<namespace>[^/?]+)/(?P<model>[^?]+)")
 logger = logging.getLogger("quarry_store.keys.weights")
 
 
+@contextmanager
+def _interruptible() -> Iterator[None]:
+    """Lets Ctrl-C end a wait. vLLM's own handler defers it until the weights are loaded."""
+    handler = signal.getsignal(signal.SIGINT)
+    if not callable(handler) or threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGINT, handler)
+
+
 class Source:
     """`url` names the model. `cluster` and `credentials` default to the environment's."""
 
@@ -42,6 +59,7 @@ class Source:
         """Connects at its first use."""
         return connect(self._cluster, **self._options).weights(*self._names)
 
+    @_interruptible()
     def hold_current(self, group: Any, timeout: float) -> HeldVersion:
         """Holds the same version on all ranks of a process group."""
         from ..._core.ranks import Ranks
@@ -60,5 +78,5 @@ class Source:
         try:
             return str(self.weights._native.watch(None, timeout).wait()["id"])
         except DeadlineError as error:
-            logger.info("Quarry waits for a version of %s: %s", self.url, error)
+            logger.info("Quarry waits for a version of %s, and the server starts once it has one (%s)", self.url, error)
             return None
