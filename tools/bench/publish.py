@@ -140,6 +140,8 @@ def start(nodes: int, region_mib: int, mbit: int, copies: int) -> Cluster:
     cluster = Cluster(network)
     for host in [*range(FIRST_NODE, FIRST_NODE + nodes), FIRST_CLIENT]:
         network.plug(host, mbit)
+    # A node in service has touched its memory.
+    os.environ["QUARRY_MEMORY__POPULATE"] = "true"
     cluster.add_nodes(list(range(FIRST_NODE, FIRST_NODE + nodes)), region_mib)
     settings = f"--class memory --quota {nodes * region_mib}MiB --copies {copies}"
     sandbox.retry(f"{AS_ADMIN} quarry namespace create {NAMESPACE} {settings}")
@@ -147,7 +149,7 @@ def start(nodes: int, region_mib: int, mbit: int, copies: int) -> Cluster:
 
 
 def report(**figures: object) -> None:
-    print(json.dumps({name: round(it, 3) if isinstance(it, float) else it for name, it in figures.items()}), flush=True)
+    print(json.dumps({name: round(it, 4) if isinstance(it, float) else it for name, it in figures.items()}), flush=True)
 
 
 def compare(host: Hosts, own: tuple[Any, ...], raw: tuple[Any, ...], pause: float = 0) -> tuple[float, float]:
@@ -162,32 +164,31 @@ def compare(host: Hosts, own: tuple[Any, ...], raw: tuple[Any, ...], pause: floa
 def on_host() -> None:
     start(nodes=3, region_mib=1024, mbit=0, copies=1)
     host = Hosts([FIRST_CLIENT])
-    for size in LARGE, SMALL:
+    for name, size in {"large": LARGE, "small": SMALL}.items():
         [mib] = host.run(size_mib, size)
         # Freed memory rests before its next use, so the puts pause like a trainer.
         own, raw = compare(host, (publish, size), (put_raw, round(mib)), pause=5 if size == LARGE else 0)
-        report(case="publish", mib=mib, seconds=own, raw_seconds=raw)
+        report(case=f"publish/{name}", mib=mib, seconds=own, raw_seconds=raw)
         for ranks in 1, 2, 4, 8, 3, 6, 16:
             [mib] = host.run(size_mib, size, ranks)
             before = counters()[FIRST_CLIENT].received
             host.run(read, size, ranks)
             per_byte = (counters()[FIRST_CLIENT].received - before) / MIB / mib
             own, raw = compare(host, (read, size, ranks), (get_raw, round(mib)))
-            report(case="read", ranks=ranks, mib=mib, received_per_byte=per_byte, seconds=own, raw_seconds=raw)
+            report(case=f"read/{name}/{ranks}", mib=mib, received_per_byte=per_byte, seconds=own, raw_seconds=raw)
 
 
 def with_servers() -> None:
     start(nodes=SERVERS, region_mib=256, mbit=100, copies=1)
     trainer, servers = Hosts([FIRST_CLIENT]), Hosts(range(FIRST_NODE, FIRST_NODE + SERVERS))
-    for version, size in enumerate([MEDIUM] * 3 + [SMALL] * 3):
+    for name, size in [("medium", MEDIUM)] * 3 + [("small", SMALL)] * 3:
         [mib] = trainer.run(size_mib, size)
         published = trainer.seconds(publish, size)
         before = counters()
         every = servers.seconds(read, size)
         sent = [it.sent - before[host].sent for host, it in counters().items() if FIRST_NODE <= host < FIRST_CLIENT]
         report(
-            case="servers",
-            version=version,
+            case=f"servers/{name}",
             mib=mib,
             publish_seconds=published,
             one_seconds=servers.seconds(read, size, count=1),
@@ -197,7 +198,7 @@ def with_servers() -> None:
     servers.processes = trainer.processes + servers.processes
     for joined in [process.submit(join_gloo, rank) for rank, process in enumerate(servers.processes)]:
         joined.result(TIMEOUT)
-    report(case="gloo", mib=mib, all_seconds=min(servers.seconds(broadcast, round(mib)) for _ in range(2)))
+    report(case="gloo/small", mib=mib, all_seconds=min(servers.seconds(broadcast, round(mib)) for _ in range(2)))
 
 
 def over_versions() -> None:

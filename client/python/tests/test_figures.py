@@ -14,7 +14,7 @@ sys.path.append(str(Path(__file__).parents[3] / "tools/bench"))
 from figures import summary, svg
 from figures.__main__ import measure_each, parse, select
 from figures.pages import RESULTS, generate, load_runs, replace_block
-from figures.parts import Part, parts_of, read_phases
+from figures.parts import Part, parts_of, read_phases, read_weights
 from figures.results import FiguresError, Measured, Results, Setup
 from figures.tables import call_us, number, share_of_limit
 from figures.testbed import ROOT
@@ -148,6 +148,11 @@ def test_a_share_shows_the_failures_of_one_round_and_a_busy_cpu() -> None:
     good = {"of_ideal": 0.8, "done": 1, "by_bytes": 1, "client_wire": 1, "cpu_idle": 0.01}
     report = json.dumps({"get 0": good, "get 1": good | {"of_ideal": 0.1, "done": 0.7}, "get 2": good})
     assert share_of_limit(read_phases("hot", report), "hot/get", "of_ideal") == "0.80† (10% failed)"
+
+
+def test_repeated_cases_of_live_weights_count_with_their_median() -> None:
+    report = "\n".join(json.dumps({"case": "servers", "seconds": seconds}) for seconds in (9, 2, 3))
+    assert read_weights(report) == {"weights/servers/seconds": 3}
 
 
 def test_a_get_counts_with_its_faster_form() -> None:

@@ -1,6 +1,6 @@
 """Measures the release wheel beside the other stores, and writes the figures of docs/performance.md and the README.
 
-It makes a short run of about 10 minutes and a long one of 35, on an idle machine and as root. The results are saved
+It makes a short run of about 10 minutes and a long one of 45, on an idle machine and as root. The results are saved
 after each part, and a part that fails does not stop the others. --resume, --only and --links add to a run of the same
 build and machine.
 """

@@ -11,8 +11,8 @@ from .tables import (
     NAMES,
     RATES,
     SAME_HOST,
+    SERVED_BY,
     SIZES,
-    TIERS,
     call_us,
     number,
     percent,
@@ -22,7 +22,8 @@ from .tables import (
 
 # These differ in lightness too, for readers who cannot tell the hues apart.
 BLUE, ORANGE, GREEN, GREY = "#1f5fa8", "#e69f00", "#7fcdbb", "#b8bec6"
-COLOURS = {"quarry": BLUE, "mooncake": ORANGE, "files": ORANGE, "redis": GREEN, "sockets": GREY, "none": GREY}
+COLOURS = {"quarry": BLUE, "mooncake": ORANGE, "redis": GREEN, "sockets": GREY}
+COLOURS |= {"connector": BLUE, "files": ORANGE, "none": GREY}
 
 
 def all_charts(figures: Figures) -> dict[str, str]:
@@ -40,9 +41,9 @@ def all_charts(figures: Figures) -> dict[str, str]:
 
 def _users(figures: Figures) -> str:
     series = []
-    for tier in TIERS:
-        shares = [figures.get(f"serving/{tier}/conversations/{users}/cached") for users in USERS]
-        series.append(_of_store(tier, [Mark(it, percent(it)) for it in shares]))
+    for store in SERVED_BY:
+        shares = [figures.get(f"serving/{store}/conversations/{users}/cached") for users in USERS]
+        series.append(_of_store(store, [Mark(it, percent(it)) for it in shares]))
     return curves("Cached tokens in two vLLM servers, as a share of the possible", "concurrent users", USERS, series)
 
 

@@ -25,6 +25,16 @@ BLOCK_SCENARIOS = {
     "grow": "grow --nodes 7 --clients 4 --region 128 --rounds 4",
 }
 OBJECT_SCENARIO = "checkpoint --mbit 100 --region 256 --object 96"
+# These run again with limited credentials.
+LIMITED_SCENARIOS = {"scale": BLOCK_SCENARIOS["scale"], "hot": BLOCK_SCENARIOS["hot"], "checkpoint": OBJECT_SCENARIO}
+# The users and the further options of each hard case for the connector and the tier.
+HARD_CONVERSATIONS = {
+    "prompts of 128,000 tokens": (4, "--tokens 128000"),
+    "a full cache": (32, "--block-kib 16 --in-use 0.8"),
+    "a full cache with chunks of 1 MiB": (8, "--block-kib 128 --in-use 0.8"),
+    "a link of 20 Mbit/s": (8, "--link-mbit 20"),
+    "a frozen data node": (8, "--frozen-node"),
+}
 SUITES = (
     "durable --filter 1MiB/copies1/best",
     "durable --filter 1MiB/copies2",
@@ -37,6 +47,7 @@ SUITES = (
     "fabric --filter put/1MiB/copies1/best",
     "fabric --filter get/1MiB/best",
     "encryption --filter encryption",
+    "full --filter full/mixed",
 )
 # These filters match no case with --tiny.
 NOT_TINY = ("writers1", "leader-kill")
@@ -51,6 +62,21 @@ def read_rows(text: str) -> Figures:
             if row.get(name) is not None:
                 figures[f"{row['case']}/{name}"] = row[name]
     return figures
+
+
+def read_rows_under(prefix: str, text: str) -> Figures:
+    """For a part whose cases have the same names as those of another."""
+    return {f"{prefix}/{case}": value for case, value in read_rows(text).items()}
+
+
+def read_weights(text: str) -> Figures:
+    """Reads the lines of `publish.py`. Of the lines with one case, it takes the medians."""
+    samples = defaultdict(list)
+    for line in map(json.loads, text.splitlines()):
+        case = line.pop("case")
+        for name, value in line.items():
+            samples[f"weights/{case}/{name}"].append(value)
+    return {name: median(values) for name, values in samples.items()}
 
 
 def read_object(prefix: str, text: str) -> Figures:
@@ -110,6 +136,16 @@ def long_parts(seconds: float, is_tiny: bool) -> Iterator[Part]:
     yield _scenario("checkpoint", OBJECT_SCENARIO, "quarry", is_tiny)
     yield from _ranks("load", "links", is_tiny)
     yield _serving("document", DOCUMENT_USERS, is_tiny)
+
+    calls = "--memory-gib 2 --rounds 1" if is_tiny else "--memory-gib 6 --rounds 3"
+    yield Part(f"{PYTHON}/compare.py --limited {calls}", partial(read_rows_under, "limited"))
+    for name, arguments in LIMITED_SCENARIOS.items():
+        yield _scenario(f"limited/{name}", f"{arguments} --limited", "quarry", is_tiny)
+    if not is_tiny:
+        yield from (Part(f"{PYTHON}/publish.py {it}", read_weights, prints_report=True) for it in ("host", "servers"))
+        for name, (users, options) in HARD_CONVERSATIONS.items():
+            command = f"{_serving('conversations', [users], is_tiny).command} {options} --stores connector quarry"
+            yield Part(command, partial(read_rows_under, name))
 
 
 def parts_of(run: str, seconds: float = 1, is_tiny: bool = False) -> list[Part]:

@@ -8,7 +8,7 @@ from interfaces.cases import CASES, RIVALS
 
 from .parts import USERS
 from .results import Figures
-from .tables import CACHES, CPU_IDLE_MIN, LINKS, NAMES, SAME_HOST, TIERS, breadth_us, call_us, markdown, number
+from .tables import CACHES, CPU_IDLE_MIN, LINKS, NAMES, SAME_HOST, SERVED_BY, breadth_us, call_us, markdown, number
 
 VERDICTS = ("ahead", "level", "behind")
 # Closer figures count as level. docs/performance.md states this margin.
@@ -76,16 +76,16 @@ def headlines(figures: Figures) -> str:
 
 
 def _serving(figures: Figures) -> list[Comparison]:
-    def tiers(users: int, name: str) -> dict[str, float | None]:
-        return _by_store(figures, f"serving/{{}}/conversations/{users}/{name}", TIERS)
+    def stores(users: int, name: str) -> dict[str, float | None]:
+        return _by_store(figures, f"serving/{{}}/conversations/{users}/{name}", SERVED_BY)
 
     few, many = USERS[1], USERS[-1]
-    document = _by_store(figures, "serving/{}/document/1/median_wait", TIERS)
+    document = _by_store(figures, "serving/{}/document/1/median_wait", SERVED_BY)
     return [
         *compare("vLLM's first token, one user of a document", SECONDS, document),
-        *compare(f"vLLM's first token, {few} users", SECONDS, tiers(few, "median_wait")),
-        *compare(f"vLLM's first token, {many} users", SECONDS, tiers(many, "median_wait")),
-        *compare(f"vLLM's longest step, {many} users", SECONDS, tiers(many, "longest_step")),
+        *compare(f"vLLM's first token, {few} users", SECONDS, stores(few, "median_wait")),
+        *compare(f"vLLM's first token, {many} users", SECONDS, stores(many, "median_wait")),
+        *compare(f"vLLM's longest step, {many} users", SECONDS, stores(many, "longest_step")),
     ]
 
 

@@ -5,7 +5,7 @@ from itertools import product
 
 from interfaces.cases import CASES, RIVALS
 
-from .parts import DOCUMENT_USERS, LINK_STORES, RANKS, USERS
+from .parts import DOCUMENT_USERS, HARD_CONVERSATIONS, LIMITED_SCENARIOS, LINK_STORES, RANKS, USERS
 from .results import Figures
 
 MISSING = "–"
@@ -17,6 +17,7 @@ NAMES = {
     "mooncake-daemon": "Mooncake's daemon",
     "mooncake-segment": "Mooncake's segment",
     "sockets": "plain sockets",
+    "connector": "Quarry",
     "files": "vLLM's file tier",
     "none": "no store",
 }
@@ -25,7 +26,8 @@ CACHES = ("quarry", "mooncake", "redis")
 SAME_HOST = ("quarry-local", "mooncake-daemon", "mooncake-segment")
 # `compare.py` has other names for these.
 CONTENDERS = {"quarry": "python", "quarry-local": "local", "mooncake-daemon": "daemon", "mooncake-segment": "segment"}
-TIERS = ("quarry", "files", "none")
+# `serving.py` calls Quarry's tier "quarry". The connector stands for Quarry in the comparisons.
+SERVED_BY = ("connector", "files", "none")
 # With a smaller share of idle CPU, the cores may have been the limit instead of the links or disks.
 CPU_IDLE_MIN = 0.05
 SHAPES = {
@@ -36,6 +38,11 @@ SHAPES = {
     "32x2x1.25MiB": "32 × 2 × 1.25 MiB, grouped",
 }
 STEPS = {"miss": "lookup that misses", "lookup": "lookup that hits", "hit": "lookup and load", "store": "store"}
+SERVING_COLUMNS = {
+    "cached": "cached tokens",
+    "median_wait": "median s to the first token",
+    "longest_step": "longest step, in CPU s",
+}
 SIZES = {4: "4 KiB", 64: "64 KiB", 1024: "1 MiB"}
 LINKS = {
     "scale/put": "eight clients put",
@@ -74,6 +81,7 @@ Rows = Iterator[list[str]]
 def all_tables(figures: Figures) -> dict[str, str]:
     tables = {
         "users": _users(figures),
+        "hard-conversations": _hard_conversations(figures),
         "ranks": _ranks(figures),
         "prompts": _prompts(figures),
         "conversation": _conversation(figures),
@@ -82,8 +90,12 @@ def all_tables(figures: Figures) -> dict[str, str]:
         "calls": _calls(figures),
         "breadth": _breadth(figures),
         "full": _full(figures),
+        "mixed": _mixed(figures),
         "rates": _rates(figures),
         "failures": _failures(figures),
+        "weights": _weights(figures),
+        "servers": _servers(figures),
+        "limited": _limited(figures),
     }
     return {name: markdown(rows) for name, rows in tables.items()}
 
@@ -107,6 +119,10 @@ def percent(share: float | None) -> str:
     return MISSING if share is None else f"{100 * share:.1f}".removesuffix(".0") + "%"
 
 
+def _ratio(one: float | None, other: float | None) -> str:
+    return number(one / other if one and other else None)
+
+
 def share_of_limit(figures: Figures, case: str, name: str) -> str:
     """A rate in the scale model, with its failures, and with a dagger if the CPU may have limited it."""
     dagger = "†" if figures.get(f"{case}/cpu_idle", 1) < CPU_IDLE_MIN else ""
@@ -122,13 +138,23 @@ def call_us(figures: Figures, store: str, verb: str, kib: int, batch: int) -> fl
 
 
 def _users(figures: Figures) -> Rows:
-    yield ["workload", "users", "cached tokens", "median s to the first token", "longest step, in CPU s"]
+    yield ["workload", "users", *SERVING_COLUMNS.values()]
     for workload, users in [*product(["conversations"], USERS), *product(["document"], DOCUMENT_USERS)]:
-        cells = []
-        for name in ("cached", "median_wait", "longest_step"):
-            values = [figures.get(f"serving/{tier}/{workload}/{users}/{name}") for tier in TIERS]
-            cells.append(" / ".join(percent(it) if name == "cached" else number(it) for it in values))
-        yield [workload, str(users), *cells]
+        cases = [f"serving/{store}/{workload}/{users}" for store in ("connector", "quarry", "files", "none")]
+        yield [workload, str(users), *_serving_cells(figures, cases)]
+
+
+def _hard_conversations(figures: Figures) -> Rows:
+    yield ["conversations with", "users", *SERVING_COLUMNS.values()]
+    for label, (users, _) in HARD_CONVERSATIONS.items():
+        cases = [f"{label}/serving/{store}/conversations/{users}" for store in ("connector", "quarry")]
+        yield [label, str(users), *_serving_cells(figures, cases)]
+
+
+def _serving_cells(figures: Figures, cases: Sequence[str]) -> Iterator[str]:
+    for name in SERVING_COLUMNS:
+        show = percent if name == "cached" else number
+        yield " / ".join(show(figures.get(f"{case}/{name}")) for case in cases)
 
 
 def _ranks(figures: Figures) -> Rows:
@@ -187,8 +213,7 @@ def _breadth(figures: Figures) -> Rows:
     yield ["case", "Quarry, ms", "rival", "its ms", "Quarry's lead"]
     for name, case in CASES.items():
         ours, theirs = breadth_us(figures, name)
-        lead = number(theirs / ours if ours and theirs else None)
-        yield [case.label, number(ours, 1e-3), RIVALS[case.rival], number(theirs, 1e-3), lead]
+        yield [case.label, number(ours, 1e-3), RIVALS[case.rival], number(theirs, 1e-3), _ratio(theirs, ours)]
 
 
 def _full(figures: Figures) -> Rows:
@@ -197,6 +222,12 @@ def _full(figures: Figures) -> Rows:
         numbers = (number(figures.get(f"full/{store}/{it}")) for it in ("empty_gib_s", "full_gib_s", "slowest_ms"))
         shares = (percent(figures.get(f"full/{store}/{it}_share")) for it in ("hit", "held", "refused"))
         yield [NAMES[store], *numbers, *shares]
+
+
+def _mixed(figures: Figures) -> Rows:
+    yield ["sizes of the values", "% of the memory with values"]
+    for case, label in {"narrow": "1 to 2 MiB", "wide": "64 KiB to 8 MiB"}.items():
+        yield [label, number(figures.get(f"full/mixed/{case}/memory"))]
 
 
 def _rates(figures: Figures) -> Rows:
@@ -217,3 +248,36 @@ def _failures(figures: Figures) -> Rows:
     yield ["event", "ms"]
     for case, label in labels.items():
         yield [label, number(figures.get(case), 1e-3)]
+
+
+def _weights(figures: Figures) -> Rows:
+    yield ["call", "MiB", "ms", "ms for raw values", "share of the raw rate", "bytes received per byte"]
+    for size in ("large", "small"):
+        reads = {f"read/{size}/{ranks}": f"read as one rank of {ranks}" for ranks in (1, 2, 4, 8, 3, 6, 16)}
+        for case, label in {f"publish/{size}": "publish", **reads}.items():
+            names = ("mib", "seconds", "raw_seconds", "received_per_byte")
+            mib, own, raw, per_byte = (figures.get(f"weights/{case}/{name}") for name in names)
+            yield [label, number(mib), number(own, 1e3), number(raw, 1e3), _ratio(raw, own), number(per_byte)]
+
+
+def _servers(figures: Figures) -> Rows:
+    yield ["MiB", "s for one server", "s for twelve", "ratio", "bytes of the busiest node over the mean", "s for gloo"]
+    for size in ("medium", "small"):
+        names = ("mib", "one_seconds", "all_seconds", "busiest_of_mean")
+        mib, one, every, busiest = (figures.get(f"weights/servers/{size}/{name}") for name in names)
+        gloo = figures.get(f"weights/gloo/{size}/all_seconds")
+        yield [number(mib), number(one), number(every), _ratio(every, one), number(busiest), number(gloo)]
+
+
+def _limited(figures: Figures) -> Rows:
+    yield ["case", "share of the unlimited rate"]
+    for verb, batch, kib in [("get", 1, 4), *(("get", 100, kib) for kib in SIZES), ("put", 100, 1024)]:
+        form = "get_into" if verb == "get" else verb
+        free, limited = (
+            figures.get(f"limited/calls/{it}/{form}/{kib}KiB/batch{batch}") for it in ("python", "limited")
+        )
+        yield [f"loopback: {verb} {batch} × {SIZES[kib]}", _ratio(free, limited)]
+    for phase, label in (LINKS | OBJECT_LINKS).items():
+        if phase.partition("/")[0] in LIMITED_SCENARIOS:
+            free, limited = (figures.get(f"links/quarry/{it}{phase}/of_ideal") for it in ("", "limited/"))
+            yield [f"links: {label}", _ratio(limited, free)]
