@@ -8,6 +8,7 @@ median of the rounds. Needs numpy.
 import argparse
 import json
 import sys
+import time
 from contextlib import ExitStack
 from pathlib import Path
 from statistics import median
@@ -15,7 +16,7 @@ from statistics import median
 from harness.command_line import output_file, print_row
 from harness.mooncake import has_mooncake, start_daemon, start_for_own_segment, start_mooncake
 from harness.processes import Host, Process
-from harness.quarry import limited_credentials, start_touched_cache
+from harness.quarry import QUARANTINE, limited_credentials, start_touched_cache
 from harness.redis import has_redis, start_redis
 
 HERE = Path(__file__).resolve().parent
@@ -40,6 +41,9 @@ def compare(contenders: dict[str, Process], rounds: int) -> list[dict[str, objec
     print_row("case", *(f"{name} GiB/s" for name in contenders), *(f"÷ {name}" for name in list(contenders)[1:]))
     print_row("---", *["---:"] * (2 * len(contenders) - 1))
     for size, batch, count in CASES:
+        # These cases delete memory faster than it returns, so a put would wait for that of the case before.
+        if size >= 1 << 20:
+            time.sleep(QUARANTINE)
         seconds: dict[str, list[list[float]]] = {name: [] for name in contenders}
         for _ in range(WARM_UP_ROUNDS + rounds):
             for name, process in contenders.items():

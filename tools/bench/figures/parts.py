@@ -110,8 +110,7 @@ class Part:
 def short_parts(is_tiny: bool) -> Iterator[Part]:
     """The calls of one client beside other stores. They change most often, so they can be measured alone."""
     yield Part(f"{PYTHON}/prefix.py --rounds {1 if is_tiny else 11}", timeout_seconds=600)
-    calls = "--memory-gib 2 --rounds 1" if is_tiny else "--memory-gib 6 --rounds 7"
-    yield Part(f"{PYTHON}/compare.py {calls}", timeout_seconds=600)
+    yield Part(f"{PYTHON}/compare.py {_calls(is_tiny)}", timeout_seconds=600)
     yield Part(f"{PYTHON}/breadth.py --rounds {1 if is_tiny else 3}", timeout_seconds=1200)
     full = "--memory-mib 512 --seconds 1" if is_tiny else "--memory-mib 2048 --seconds 10"
     for store in ("quarry", "mooncake", "redis"):
@@ -137,8 +136,7 @@ def long_parts(seconds: float, is_tiny: bool) -> Iterator[Part]:
     yield from _ranks("load", "links", is_tiny)
     yield _serving("document", DOCUMENT_USERS, is_tiny)
 
-    calls = "--memory-gib 2 --rounds 1" if is_tiny else "--memory-gib 6 --rounds 3"
-    yield Part(f"{PYTHON}/compare.py --limited {calls}", partial(read_rows_under, "limited"))
+    yield Part(f"{PYTHON}/compare.py --limited {_calls(is_tiny)}", partial(read_rows_under, "limited"))
     for name, arguments in LIMITED_SCENARIOS.items():
         yield _scenario(f"limited/{name}", f"{arguments} --limited", "quarry", is_tiny)
     if not is_tiny:
@@ -155,6 +153,10 @@ def parts_of(run: str, seconds: float = 1, is_tiny: bool = False) -> list[Part]:
 def bench(suite: str, seconds: float, is_tiny: bool) -> Part:
     command = f"quarry bench {suite} --seconds {seconds:g}{' --tiny' if is_tiny else ''} -o json"
     return Part(command, prints_report=True, timeout_seconds=Part.timeout_seconds * max(seconds, 1))
+
+
+def _calls(is_tiny: bool) -> str:
+    return "--memory-gib 2 --rounds 1" if is_tiny else "--memory-gib 6 --rounds 7"
 
 
 def _ranks(workload: str, bottlenecks: str, is_tiny: bool) -> Iterator[Part]:
