@@ -17,6 +17,9 @@ use std::{ops::Range, sync::Arc};
 use tokio::time::Instant;
 
 const INSIDE: &str = "a buffer lies inside the area";
+/// How far behind the start of its buffer a copied page lies. TCP puts a message's payload behind a short header in a page
+/// of the socket, and AMD's Zen 3 copies three times more slowly if the target's offset is just above the source's.
+const LEAD_BYTES: usize = 2048;
 
 /// Names bytes that never change: a page, or some blocks of one.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -52,7 +55,7 @@ impl Area {
 
     /// Copies a verified page into the area and issues a ticket, if there is room. Blocks.
     pub(super) fn insert(&self, key: &PageKey, page: &[u8], crc: u32) -> Option<Held> {
-        let start = self.table.lock().reserve(Instant::now(), page.len())?;
+        let start = self.table.lock().reserve(Instant::now(), LEAD_BYTES + page.len())? + LEAD_BYTES;
         self.memory.copy_in(start, page).expect(INSIDE);
         let mut table = self.table.lock();
         table.publish(key.clone(), Placed::new(start, crc));
