@@ -107,7 +107,10 @@ impl From<CallError> for Exception {
             CallError::Unreachable { .. } | CallError::Deadline { .. } => Kind::Deadline,
             CallError::Indeterminate { .. } => Kind::Indeterminate,
             CallError::Untrusted { .. } => Kind::Untrusted,
-            CallError::UnknownNamespace { .. } | CallError::NamespaceDeleted { .. } => Kind::NamespaceNotFound,
+            CallError::UnknownNamespace { .. } => {
+                return Self::new(Kind::NamespaceNotFound, format_args!("{error}, with `quarry namespace create`"));
+            }
+            CallError::NamespaceDeleted { .. } => Kind::NamespaceNotFound,
             CallError::NamespaceForbidden { .. } => Kind::NamespaceForbidden,
             CallError::Closed => Kind::Closed,
             CallError::Refused(refusal) => match **refusal {
@@ -250,6 +253,10 @@ impl From<WeightsError> for Exception {
             }
             WeightsError::NotFound { .. } => Kind::VersionNotFound,
             WeightsError::Lost { .. } => Kind::Lost,
+            WeightsError::NoSpace { shortage: PutError::NoSpace { retry_after: Some(_), .. }, .. } => {
+                return Self::transient(Kind::NoSpace, error);
+            }
+            WeightsError::NoSpace { .. } => Kind::NoSpace,
             WeightsError::Timeout { .. } => Kind::Deadline,
             _ => Kind::Refused,
         };

@@ -61,7 +61,7 @@ def test_objects_that_are_not_uploaded_are_dropped_only_on_request(cluster: Loca
                 with pytest.raises(qs.ConflictError, match="not uploaded"):
                     await call(name)
             await client.delete_namespace(name, drop_unuploaded=True)
-            with pytest.raises(qs.NamespaceNotFoundError):
+            with pytest.raises(qs.NamespaceNotFoundError, match="with `quarry namespace create`"):
                 await client.objects(name)
 
     asyncio.run(main())

@@ -50,6 +50,17 @@ pub enum WeightsError {
         /// The version.
         version: VersionId,
     },
+    /// The namespace's quota or the data nodes have no space for the version.
+    #[error(
+        "{shortage}. Provide quota and space on the data nodes for four versions with all their copies, which is {} MiB",
+        needed_bytes.div_ceil(1 << 20)
+    )]
+    NoSpace {
+        /// The refusal of a put.
+        shortage: PutError,
+        /// The space of the two kept versions, the next one, and one that a slow reader holds.
+        needed_bytes: u64,
+    },
     /// A wait has ended.
     #[error("{what} in time")]
     Timeout {

@@ -8,7 +8,7 @@ use super::{
     tensor::Slice,
     transfer::put,
 };
-use crate::{boxed, types::PutItem};
+use crate::{boxed, error::PutError, types::PutItem};
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 
@@ -17,6 +17,8 @@ const MANIFEST_PART_BYTES: usize = 1 << 20;
 /// With more retired versions than this that a new leader cannot vouch for, a publish waits until it can. A fast trainer
 /// would otherwise fill its quota after a failover.
 const UNSURE_MAX: usize = 1;
+/// A namespace needs space for this many versions.
+const VERSIONS_AT_ONCE: u64 = 4;
 
 impl Weights {
     /// Begins to publish a version, and deletes what earlier ones have left.
@@ -44,7 +46,7 @@ impl Weights {
     /// The client's timeout limits each batch of about 8 MiB.
     ///
     /// # Errors
-    /// [`WeightsError::Invalid`] if the slices do not match, or a failed put.
+    /// [`WeightsError::Invalid`] if the slices do not match; [`WeightsError::NoSpace`]; another failed put.
     pub async fn write(
         &self,
         attempt: Attempt,
@@ -53,7 +55,13 @@ impl Weights {
         sources: &[(Slice, impl AsRef<[u8]>)],
     ) -> Result<(), WeightsError> {
         let sources = Vec::from_iter(sources.iter().map(|(slice, memory)| (slice, memory.as_ref())));
-        Box::pin(self.model.write_packs(attempt, layout, rank, &sources)).await
+        match Box::pin(self.model.write_packs(attempt, layout, rank, &sources)).await {
+            Err(WeightsError::Put(shortage @ PutError::NoSpace { .. })) => {
+                let copies = u64::from(self.model.namespace.info().copies);
+                Err(WeightsError::NoSpace { shortage, needed_bytes: VERSIONS_AT_ONCE * copies * layout.bytes() as u64 })
+            }
+            result => result,
+        }
     }
 
     /// Makes the attempt the current version, if the cluster has all its values. It then deletes the retired versions that

@@ -5,7 +5,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any, Self
 
 from .. import _native
-from .._core.calls import Blocking, Steps, complete, complete_async, run
+from .._core.calls import Blocking, Steps, awaitable, blocking, complete, complete_async, run, step
 from .._core.link import Handle, Link
 from ..errors import InvalidArgumentError
 from .slices import Model, TensorInfo
@@ -136,10 +136,37 @@ class _Base(Handle[_native.Weights]):
     def _reopen(self, client: _native.Client) -> _native.Weights:
         return client.weights(*self._names, None).wait()
 
-    def _served(self, version: Version | str | None, servers: int, timeout: float) -> "_native.Call[object]":
-        if servers < 0:
-            raise InvalidArgumentError(f"servers must not be negative, found {servers}")
-        return self._native.wait_until_served(_id(version), servers, timeout)
+
+def wait_until_served(
+    self: _Base, version: Version | str | None = None, *, servers: int, timeout: float = _WAIT_SECONDS
+) -> Steps[None]:
+    """Waits until this many servers serve `version` or a later one; by default the current one.
+
+    Raises `LostError` if the cluster has lost the current version, and `DeadlineError` after `timeout` seconds.
+    """
+    if servers < 0:
+        raise InvalidArgumentError(f"servers must not be negative, found {servers}")
+    yield self._native.wait_until_served(_id(version), servers, timeout)
+
+
+def versions(self: _Base) -> Steps[list[Version]]:
+    """The kept versions. The current one is last."""
+    return [Version(**fields) for fields in (yield from step(self._native.versions()))]
+
+
+def servers(self: _Base) -> Steps[list[Server]]:
+    """The servers that have reported within 15 seconds, sorted by name."""
+    return [Server(*fields) for fields in (yield from step(self._native.servers()))]
+
+
+def activate(self: _Base, version: Version | str) -> Steps[None]:
+    """Makes a kept version the current one, until the next publish."""
+    yield self._native.activate(version if isinstance(version, str) else version.id)
+
+
+def report(self: _Base, server: str) -> Steps[Reporter]:
+    """Enters a server of your own in the list of `servers`. The plug-ins for the engines do this by themselves."""
+    return Reporter((yield from step(self._native.report(server))))
 
 
 class Weights(_Base):
@@ -171,15 +198,6 @@ class Weights(_Base):
         self._publisher = self._publisher or Publisher()
         return Version(**self._publisher.publish(self._native, model, step, dtype, rewind, group))
 
-    def wait_until_served(
-        self, version: Version | str | None = None, *, servers: int, timeout: float = _WAIT_SECONDS
-    ) -> None:
-        """Waits until this many servers serve `version` or a later one; by default the current one.
-
-        Raises `LostError` if the cluster has lost the current version, and `DeadlineError` after `timeout` seconds.
-        """
-        self._served(version, servers, timeout).wait()
-
     def wait(self, after: Version | str | None = None, *, timeout: float = _WAIT_SECONDS) -> HeldVersion:
         """Holds the current version, once there is one other than `after`. Raises `DeadlineError` if none comes."""
         return _held(self._native.wait(_id(after), timeout).wait())
@@ -188,31 +206,15 @@ class Weights(_Base):
         """Holds one of the kept versions, or raises `VersionNotFoundError`."""
         return _held(self._native.open(version if isinstance(version, str) else version.id).wait())
 
-    def versions(self) -> list[Version]:
-        """The kept versions. The current one is last."""
-        return [Version(**fields) for fields in self._native.versions().wait()]
-
-    def servers(self) -> list[Server]:
-        """The servers that have reported within 15 seconds, sorted by name."""
-        return [Server(*fields) for fields in self._native.servers().wait()]
-
-    def activate(self, version: Version | str) -> None:
-        """Makes a kept version the current one, until the next publish."""
-        self._native.activate(version if isinstance(version, str) else version.id).wait()
-
-    def report(self, server: str) -> Reporter:
-        """Enters a server of your own in the list of `servers`. The plug-ins for the engines do this by themselves."""
-        return Reporter(self._native.report(server).wait())
+    wait_until_served = blocking(wait_until_served)
+    versions = blocking(versions)
+    servers = blocking(servers)
+    activate = blocking(activate)
+    report = blocking(report)
 
 
 class AsyncWeights(_Base):
     """`Weights` for asyncio. It has no `publish`, because the ranks' collectives belong on the trainer's own thread."""
-
-    async def wait_until_served(
-        self, version: Version | str | None = None, *, servers: int, timeout: float = _WAIT_SECONDS
-    ) -> None:
-        """See `Weights.wait_until_served`."""
-        await run(self._served(version, servers, timeout))
 
     async def wait(self, after: Version | str | None = None, *, timeout: float = _WAIT_SECONDS) -> AsyncHeldVersion:
         """See `Weights.wait`."""
@@ -224,21 +226,11 @@ class AsyncWeights(_Base):
         hold = await run(self._native.open(version if isinstance(version, str) else version.id))
         return AsyncHeldVersion(**hold.version(), _hold=hold)
 
-    async def versions(self) -> list[Version]:
-        """See `Weights.versions`."""
-        return [Version(**fields) for fields in await run(self._native.versions())]
-
-    async def servers(self) -> list[Server]:
-        """See `Weights.servers`."""
-        return [Server(*fields) for fields in await run(self._native.servers())]
-
-    async def activate(self, version: Version | str) -> None:
-        """See `Weights.activate`."""
-        await run(self._native.activate(version if isinstance(version, str) else version.id))
-
-    async def report(self, server: str) -> Reporter:
-        """See `Weights.report`."""
-        return Reporter(await run(self._native.report(server)))
+    wait_until_served = awaitable(wait_until_served)
+    versions = awaitable(versions)
+    servers = awaitable(servers)
+    activate = awaitable(activate)
+    report = awaitable(report)
 
 
 def _id(version: Version | str | None) -> str | None:

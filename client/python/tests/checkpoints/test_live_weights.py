@@ -114,7 +114,12 @@ def test_asyncio_follows_a_trainer(cluster: LocalCluster, models: str, policy: W
                 await own.wait_until_served(servers=1)
                 assert [(it.name, it.version) for it in await own.servers()] == [("follower", first.id)]
             assert torch.equal(target["layers.0.w"], state(1)["layers.0.w"].double())
-            assert await own.versions() == [first]
+            second = await asyncio.to_thread(policy.publish, state(2), step=2)
+            with await own.open(second) as version:
+                await version.read_into(target)
+            assert torch.equal(target["layers.0.w"], state(2)["layers.0.w"].double())
+            await own.activate(first)
+            assert await own.versions() == [second, first]
 
     asyncio.run(follow())
 
@@ -172,7 +177,8 @@ def test_only_the_last_two_versions_and_the_held_ones_stay(client: Client, polic
 
 def test_a_publish_beyond_the_quota_leaves_nothing_behind(client: Client, policy: Weights, models: str) -> None:
     kept = policy.publish(state(0), step=0)
-    with pytest.raises(NoSpaceError, match="quota"):
+    needed_mib = 4 * client.namespace(models).copies * 64
+    with pytest.raises(NoSpaceError, match=f"no space in .*quota.* four versions .* {needed_mib} MiB"):
         policy.publish({"w": torch.zeros(4096, 4096)}, step=1)
     assert policy.versions() == [kept]
     policy.publish(state(2), step=2)

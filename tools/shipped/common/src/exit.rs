@@ -404,6 +404,7 @@ impl From<WeightsError> for Failure {
                 Code::Conflict
             }
             WeightsError::NotFound { .. } => Code::NotFound,
+            WeightsError::NoSpace { .. } => Code::NoSpace,
             WeightsError::Timeout { .. } => Code::Unavailable,
             _ => Code::Error,
         };
