@@ -15,15 +15,16 @@ from pathlib import Path
 
 import pytest
 import torch
+from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM
 
 import quarry_store
 import server as sglang
 from quarry_store import Weights
-from server_process import running
+from server_process import ExitedError, running
 from support import code_blocks, eventually
 from test_vllm_line import LINE, prompt
-from vllm_models import write_even_heads, write_experts
+from vllm_models import write_even_heads, write_experts, write_gptq
 from vllm_server import ENVIRONMENT, Answer, Server, free_port, serve
 from weights import download
 
@@ -54,10 +55,10 @@ class Rig:
         self.policy.wait_until_served(servers=servers, timeout=300)
         return self.folder / str(self.step)
 
-    def vllm(self, *flags: str) -> AbstractContextManager[Server]:
+    def vllm(self, *flags: str, has_kv: bool = True) -> AbstractContextManager[Server]:
         variable, _, _, _, *documented = shlex.split(VLLM.replace("\\\n", ""))
         environment = self.environment | dict([variable.split("=")]) | {"VLLM_SERVER_DEV_MODE": "0"}
-        return serve(self.folder / "config", LINE, *documented, *flags, environment=environment)
+        return serve(self.folder / "config", LINE if has_kv else None, *documented, *flags, environment=environment)
 
 
 @contextmanager
@@ -153,6 +154,38 @@ def test_requests_neither_fail_nor_mix_versions_even_if_preempted_and_wrong_ones
             wrong = rig.policy.publish({"model.norm.weight": torch.zeros(128)}, step=step)
         eventually(lambda: [it for it in rig.policy.servers() if it.version == good.id and wrong.id in it.error])
         assert is_from(checkpoints[-1], answers[0][0], ask(server, answers[0][0]))
+
+
+def test_a_quantized_model_follows_by_slices_and_refuses_other_quantization(tmp_path: Path) -> None:
+    tokens, flags = prompt("gptq", 20), ["--dtype", "bfloat16", "--tensor-parallel-size", "2"]
+    for step in range(3):
+        write_gptq(download(offline=True), tmp_path / str(step), seed=step)
+    shutil.copytree(tmp_path / "0", tmp_path / "config", ignore=shutil.ignore_patterns("*.safetensors"))
+    first, *updates = (load_file(tmp_path / f"{step}/model.safetensors") for step in range(3))
+    with quarry_store.up(memory="2GiB") as cluster, cluster.connect() as client:
+        commands = IMPORT[IMPORT.index("quarry namespace") :].replace("smollm2", "0") + CREDENTIALS
+        environment = os.environ | {"QUARRY_CLUSTER": str(cluster.file)}
+        subprocess.run(["sh", "-ec", commands], cwd=tmp_path, env=environment, check=True)
+        rig = Rig(tmp_path, cluster.file, client.weights("models", "policy"))
+        key = "model.layers.0.self_attn.k_proj"
+
+        with rig.vllm(*flags, has_kv=False) as server:
+            mib = []
+            for step, update in enumerate(updates, 1):
+                before = ask(server, tokens)
+                rig.policy.publish(update, step=step)
+                rig.policy.wait_until_served(servers=1, timeout=300)
+                with serve(tmp_path / str(step), None, *flags) as stock:
+                    assert ask(server, tokens).distance(ask(stock, tokens)) == 0 < ask(stock, tokens).distance(before)
+                mib.append(staged_mib(server))
+            assert mib[1] < 0.52 * mib[0]
+
+            rig.policy.publish(first | {f"{key}.qweight": first[f"{key}.qweight"].float()}, step=3)
+            eventually(lambda: [it for it in rig.policy.servers() if "quantization differs" in it.error])
+
+        rig.policy.publish({name: it for name, it in first.items() if name != f"{key}.scales"}, step=4)
+        with pytest.raises(ExitedError, match=f"{key}.qweight .* has no scale"), rig.vllm(*flags, has_kv=False):
+            pass
 
 
 def test_sglang_follows_and_keeps_its_kv_under_the_version(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -136,3 +136,11 @@ def mix_experts(out: Tensor, x: Tensor, gate_up: Tensor, down: Tensor, *argument
         tokens, places = (chosen == expert).nonzero(as_tuple=True)
         gate, up = (x[tokens] @ gate_up[expert].T).chunk(2, -1)
         out[tokens] += (torch.nn.functional.silu(gate) * up) @ down[expert].T * shares[tokens, places, None]
+
+
+def multiply_by_int4(q_weight: Tensor, scales: Tensor, **arguments: Any) -> Tensor:
+    """For symmetric weights without biases. Each row of `q_weight` packs 16 output channels."""
+    x: Tensor = arguments["input"]
+    digits = q_weight[..., None] >> torch.arange(0, 32, 4) & 15
+    weight = digits.view(len(q_weight), -1, 16).transpose(0, 1).flatten(1) - 8
+    return x @ (weight * scales.repeat_interleave(len(weight) // len(scales), 0))

@@ -31,6 +31,26 @@ def write_experts(original: Path, folder: Path) -> None:
     _write_random(original, folder, "qwen3_moe", num_experts=4, num_experts_per_tok=2, moe_intermediate_size=_WIDTH)
 
 
+def write_gptq(original: Path, folder: Path, seed: int) -> None:
+    """A Llama whose projections are random 4-bit weights with random scales. It runs only in 16 bits."""
+    import torch
+    from safetensors.torch import load_file, save_file
+
+    group = 32
+    gptq = {"quant_method": "gptq", "bits": 4, "group_size": group, "desc_act": False, "sym": True}
+    write_even_heads(original, folder)
+    config = json.loads((folder / "config.json").read_text())
+    (folder / "config.json").write_text(json.dumps(config | {"quantization_config": gptq}))
+    tensors = load_file(folder / "model.safetensors")
+    torch.manual_seed(seed)
+    for module in [it.removesuffix(".weight") for it in tensors if it.endswith("_proj.weight")]:
+        outputs, inputs = tensors.pop(f"{module}.weight").shape
+        tensors[f"{module}.qweight"] = torch.randint(-(2**31), 2**31, (inputs // 8, outputs), dtype=torch.int32)
+        tensors[f"{module}.qzeros"] = torch.full((inputs // group, outputs // 8), 0x77777777, dtype=torch.int32)
+        tensors[f"{module}.scales"] = torch.rand(inputs // group, outputs).half() / 16
+    save_file(tensors, folder / "model.safetensors", {"format": "pt"})
+
+
 def _write_random(original: Path, folder: Path, model_type: str, **settings: object) -> None:
     import torch
     from transformers import AutoConfig, AutoModelForCausalLM

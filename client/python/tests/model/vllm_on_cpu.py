@@ -48,6 +48,7 @@ def replace_kernels() -> None:
     # Like the real kernel, this changes the experts' layout, which an update must do again.
     _cpu_ops.cpu_prepack_moe_weight = lambda weight, _: weight.flip(-1)
     _cpu_ops.cpu_fused_moe = kernels.mix_experts
+    _cpu_ops.cpu_gemm_wna16 = kernels.multiply_by_int4
     _custom_ops.swap_blocks_batch = kernels.copy_blocks
 
 

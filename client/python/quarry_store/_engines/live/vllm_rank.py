@@ -4,6 +4,7 @@ vLLM can plan only within a reload. An unquantized model is therefore built empt
 from whole tensors, because its post-processing needs real values, and gets its plan with the first update.
 """
 
+import re
 from collections.abc import Sequence
 from typing import Any
 
@@ -13,6 +14,7 @@ from ..._weights.handle import HeldVersion
 from ..._weights.slices import TensorInfo
 from ...errors import ConfigurationError
 from ..releases import Engine
+from .fit import check_scales
 from .source import logger
 from .stage import Box, Stage, stream, whole, whole_tensors
 from .vllm_settings import Settings
@@ -26,8 +28,16 @@ with VLLM.importing():
     from vllm.model_executor.layers.fused_moe.oracle.unquantized import UnquantizedMoeBackend
     from vllm.model_executor.model_loader.base_loader import get_bound_model_loader
     from vllm.model_executor.model_loader.reload import check_plannable, finish_reload, plan_loads, start_reload
-    from vllm.model_executor.model_loader.reload.direct import direct_reload_enabled, mark_loaded
+    from vllm.model_executor.model_loader.reload.direct import (
+        direct_reload_enabled,
+        loadable_tensors,
+        mark_loaded,
+        reloads_directly,
+    )
     from vllm.v1.worker.worker_base import WorkerBase
+
+# Quantization adds further parameters, which a checkpoint need not have.
+_WEIGHT_OR_SCALE = re.compile(r"[._](q?weight|weight_packed|(?P<scale>weight_scale(_inv)?|scales))$")
 
 
 class Rank:
@@ -44,15 +54,27 @@ class Rank:
         # vLLM's plan, and the tensors for which it holds.
         self._plan: Any = None
         self._planned: dict[str, TensorInfo] = {}
+        # The tensors and the slices of the last plan, which hold even if its targets have moved.
+        self._sliced: tuple[dict[str, TensorInfo], dict[str, Sequence[Box]]] = {}, {}
+        # The parameters that the first version must fill, until it is loaded.
+        self._required: list[str] = []
+        self._zero_points: dict[Any, Any] = {}
         self._starts_empty = model_config.quantization is None and direct_reload_enabled()
         self._applying: str | None = None
         self.version: str | None = None
         """The version that the model has, unless a copy has failed."""
 
     def load_before_processing(self, model: Any) -> None:
+        is_quantized = self._config.quantization is not None
+        # The scales of the KV cache have defaults.
+        names = [name for name, it in model.named_parameters() if it.numel() > 1]
+        self._required = [name for name in names if not is_quantized or _is_in_checkpoints(model, name)]
         if not self._starts_empty:
             with self._hold_current() as held:
+                if is_quantized:
+                    check_scales(self._config.hf_config, held.tensors)
                 self._check_loaded(model, model.load_weights(stream(held)))
+                self._zero_points = {it: it.qzeros for it in model.modules() if "qzeros" in it._parameters}
                 self._record(held.id)
 
     def load_after_processing(self, model: Any) -> None:
@@ -88,28 +110,36 @@ class Rank:
         return held
 
     def _needs(self, tensors: dict[str, TensorInfo]) -> dict[str, Sequence[Box]]:
-        if self._plan is None or tensors != self._planned:
-            return whole_tensors(tensors)
-        direct = {name: self._plan.get_dest(name) for name in tensors}
-        return {
-            name: [whole(tensors[name])] if parts is None else list(dict.fromkeys(box for box, _ in parts))
-            for name, parts in direct.items()
-        }
+        planned, boxes = self._sliced
+        return boxes if tensors == planned else whole_tensors(tensors)
 
     @torch.no_grad()  # type: ignore[untyped-decorator]
     def _load(self, model: Any, version: str, unstaged: HeldVersion | None) -> None:
         self.version = None
+        self._restore_zero_points(model)
         start_reload(model)
         _forget_packing_kernels(model)
         tensors = unstaged.tensors if unstaged else self._stage.tensors
         if tensors != self._planned:
             self._plan, self._planned = None, {}
             self._plan, self._planned = _plan(model, tensors), tensors
+            self._sliced = tensors, _boxes(self._plan, tensors)
         if unstaged:
             self._stage.fill(unstaged)
         self._check_loaded(model, self._copy(model))
-        finish_reload(model, self._config, self._device)
+        try:
+            finish_reload(model, self._config, self._device)
+        finally:
+            if self._plan is not None and _has_moved(model, self._plan):
+                self._plan, self._planned = None, {}
         self._record(version)
+
+    def _restore_zero_points(self, model: Any) -> None:
+        """Symmetric GPTQ deletes these after loading them, and a direct reload would then refuse its checkpoint."""
+        if reloads_directly(model):
+            for module, parameter in self._zero_points.items():
+                if not hasattr(module, "qzeros"):
+                    module.register_parameter("qzeros", parameter)
 
     def _copy(self, model: Any) -> set[str] | None:
         """Returns the names of the parameters that it has written, if the model reports them."""
@@ -136,14 +166,13 @@ class Rank:
         return None if reported is None else loaded.union(reported)
 
     def _check_loaded(self, model: Any, loaded: set[str] | None) -> None:
-        """A parameter that the version lacks would keep any content. Quantization adds some that no checkpoint has."""
-        if loaded is None or self._config.quantization is not None:
+        """A parameter that the first version lacks would keep any content. Later versions must have the same names."""
+        required, self._required = self._required, []
+        if loaded is None or not required:
             return
         parameters = dict(model.named_parameters(remove_duplicate=False))
         written = {id(parameters[name]) for name in loaded if name in parameters}
-        # The scales of the KV cache have defaults.
-        missing = [name for name, it in parameters.items() if id(it) not in written and it.numel() > 1]
-        if missing and not hasattr(model, "lora_manager"):
+        if missing := [name for name in required if name in parameters and id(parameters[name]) not in written]:
             raise ConfigurationError(f"the version lacks {len(missing)} of the model's weights, such as {missing[0]}")
 
     def _record(self, version: str) -> None:
@@ -158,6 +187,27 @@ def _plan(model: Any, tensors: dict[str, TensorInfo]) -> Any:
     except RuntimeError as error:
         logger.info("Quarry: every rank reads whole tensors, because vLLM cannot plan its slices: %s", error)
         return None
+
+
+def _boxes(plan: Any, tensors: dict[str, TensorInfo]) -> dict[str, Sequence[Box]]:
+    direct = {name: plan.get_dest(name) if plan else None for name in tensors}
+    return {
+        name: [whole(tensors[name])] if parts is None else list(dict.fromkeys(box for box, _ in parts))
+        for name, parts in direct.items()
+    }
+
+
+def _has_moved(model: Any, plan: Any) -> bool:
+    """Some kernels repack a weight into new memory. The plan would then write to memory that the model has left."""
+    memory = {tensor.untyped_storage().data_ptr() for _, tensor in loadable_tensors(model)}
+    return any(it.untyped_storage().data_ptr() not in memory for parts in plan.dests.values() for _, it in parts)
+
+
+def _is_in_checkpoints(model: Any, name: str) -> bool:
+    """Whether a quantized model must load a parameter. Online quantization computes its scales."""
+    match = _WEIGHT_OR_SCALE.search(name)
+    method = getattr(model.get_submodule(name.rpartition(".")[0]), "quant_method", None)
+    return match is not None and not (match["scale"] and getattr(method, "uses_meta_device", False))
 
 
 def _forget_packing_kernels(model: Any) -> None:
