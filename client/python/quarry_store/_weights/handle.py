@@ -187,7 +187,7 @@ class Weights(_Base):
 
         Options:
             step: the version's step. One below that of the current version raises `ConflictError`.
-            dtype: the type to which floating-point tensors are cast; by default each keeps its own.
+            dtype: the type to which floating-point tensors are cast, except for scales and types of 8 bits.
             rewind: allows a lower step, which moves the servers back.
             group: the process group of the ranks; by default all.
         """

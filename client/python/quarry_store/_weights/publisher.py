@@ -50,7 +50,7 @@ class Publisher:
         slices, buffers, copies = [], [], dict[object, Any]()
         for name, part in slices_of(model):
             tensor = part.tensor
-            stored = dtype if dtype is not None and tensor.is_floating_point() else tensor.dtype
+            stored = dtype if dtype is not None and _may_be_cast(name, tensor) else tensor.dtype
             if not is_usable(tensor, stored):
                 key = name, tuple(part.offset), tensor.shape, stored
                 if key not in self._copies:
@@ -60,3 +60,8 @@ class Publisher:
             buffers.append(bytes_of(tensor))
         self._copies = copies
         return describe(slices), buffers
+
+
+def _may_be_cast(name: str, tensor: Any) -> bool:
+    """The 8-bit weights of a quantized model must keep their type, and their scales their precision."""
+    return tensor.is_floating_point() and tensor.dtype.itemsize > 1 and "scale" not in name.rpartition(".")[2]

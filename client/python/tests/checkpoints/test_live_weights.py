@@ -139,6 +139,13 @@ def test_a_version_is_read_back_whole_or_in_slices(client: Client, settings: dic
     assert torch.equal(strided, state(1)["layers.1.w"][150:250])
 
 
+def test_a_cast_spares_quantized_weights_and_their_scales(policy: Weights) -> None:
+    types = {"up.weight": torch.float8_e4m3fn, "up.weight_scale": torch.float32, "upscale.weight": torch.float32}
+    policy.publish({name: torch.ones(4).to(dtype) for name, dtype in types.items()}, step=0, dtype=torch.bfloat16)
+    with policy.wait() as version:
+        assert {name: it.dtype for name, it in version.tensors.items()} == types | {"upscale.weight": torch.bfloat16}
+
+
 def test_mistakes_are_refused_with_their_cause(client: Client, policy: Weights, models: str) -> None:
     with pytest.raises(InvalidArgumentError, match="is a cache, which would evict"):
         client.weights(client.create_namespace(limited.fresh_name()).name, "policy")

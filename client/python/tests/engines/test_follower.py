@@ -14,7 +14,7 @@ import torch
 
 import quarry_store
 from quarry_store import LocalCluster, LostError, TensorInfo, Weights
-from quarry_store._engines.live.fit import check_fit
+from quarry_store._engines.live.fit import check_fit, check_scales
 from quarry_store._engines.live.follower import Follower
 from quarry_store._engines.live.source import Source
 from quarry_store._engines.live.stage import Needs, Stage
@@ -144,3 +144,16 @@ def test_only_a_version_with_the_served_names_and_shapes_fits() -> None:
     ]:
         with pytest.raises(ValueError, match=re.escape(cause)):
             check_fit(config, files, offered)
+
+
+def test_quantized_weights_keep_their_type_and_need_their_scales() -> None:
+    config = SimpleNamespace(tie_word_embeddings=False, num_hidden_layers=1)
+    plain, quantized = TensorInfo(torch.float32, (4,)), TensorInfo(torch.int8, (4,))
+    tensors = {"mlp.up.weight": quantized, "mlp.up.weight_scale": plain, "mlp.router.weight": plain}
+    check_scales(config, tensors)
+    with pytest.raises(ValueError, match=r"mlp.up.weight is torch.float32, not torch.int8"):
+        check_fit(config, tensors, tensors | {"mlp.up.weight": plain})
+    with pytest.raises(ValueError, match=r"mlp.up.weight is torch.float32, but has a scale"):
+        check_scales(config, tensors | {"mlp.up.weight": plain})
+    with pytest.raises(ValueError, match=r"mlp.down.weight is torch.int8, but has no scale"):
+        check_scales(config, tensors | {"mlp.down.weight": quantized})
