@@ -25,7 +25,7 @@ from fleet.options import MIB, Options
 from harness.waits import TIMEOUT
 
 T = TypeVar("T")
-NAMESPACE, ROUNDS, SERVERS, VERSIONS = "models", 7, 12, 200
+NAMESPACE, ROUNDS, SERVERS, VERSIONS = "models", 7, 12, 1200
 # Layers and width, for about 400, 100, 25 and 3 MiB.
 LARGE, MEDIUM, SMALL, TINY = (12, 1024), (12, 512), (12, 256), (6, 128)
 Size = tuple[int, int]
