@@ -118,7 +118,7 @@ def test_the_readme_compares_the_local_path_with_the_faster_local_mode() -> None
 
 def test_the_readme_counts_the_losses_of_all_interfaces() -> None:
     text = summary.headlines({"breadth/small/get/quarry": 2, "breadth/small/get/minio": 1})
-    assert "ahead in none, level in none and behind in 1 of the cases against MinIO" in text
+    assert "Against MinIO, it wins 0 of 1 and loses 1." in text
 
 
 @pytest.mark.parametrize(

@@ -114,12 +114,12 @@ def _breadth(figures: Figures) -> str:
     for rival, name in RIVALS.items():
         times = (breadth_us(figures, case) for case in CASES if CASES[case].rival == rival)
         verdicts = [_verdict(ours, theirs, SECONDS) for ours, theirs in times if ours and theirs]
-        counts.append(f"{_counted(verdicts)} of the cases against {name}")
-    return f"In everyday work through all interfaces, Quarry is {'; '.join(counts)}."
+        counts.append(f"Against {name}, it {_counted(verdicts)}.")
+    return f"The benchmarks also time Quarry in everyday cases, through all interfaces. {' '.join(counts)}"
 
 
 def _counted(verdicts: list[str]) -> str:
-    return _listed([f"{verdict} in {verdicts.count(verdict) or 'none'}" for verdict in VERDICTS])
+    return f"wins {verdicts.count('ahead')} of {len(verdicts)} and loses {verdicts.count('behind')}"
 
 
 def _rates(figures: Figures) -> list[Comparison]:
@@ -139,9 +139,7 @@ def _links(figures: Figures) -> str:
     for phase, label in LINKS.items():
         cases += compare(label, AMOUNT, _by_store(figures, f"links/{{}}/{phase}/of_ideal", ["quarry", "mooncake"]))
 
-    text = (
-        f"Of {len(cases)} cases against Mooncake across slow links, Quarry is {_counted([it.verdict for it in cases])}"
-    )
+    text = f"Against Mooncake across slow links, it {_counted([it.verdict for it in cases])}"
     losses = [f"{it.label} ({it.ours} of their rate against {it.theirs})" for it in cases if it.verdict == "behind"]
     text += f": when {_listed(losses)}." if losses else "."
 
