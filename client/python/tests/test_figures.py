@@ -136,7 +136,7 @@ def test_a_figure_must_take_the_path_that_it_names(
 
 def test_the_summary_names_each_loss_on_the_links() -> None:
     text = summary.overview({"links/quarry/grow/joined/of_ideal": 0.83, "links/mooncake/grow/joined/of_ideal": 0.91})
-    assert "behind in 1: when four put after a join (0.83 of their rate against 0.91)" in text
+    assert "loses 1: when four put after a join (0.83 of their rate against 0.91)" in text
 
 
 def test_the_summary_says_how_often_the_cpu_limited_mooncake() -> None:
