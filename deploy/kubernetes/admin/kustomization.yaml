@@ -10,4 +10,4 @@ resources: [admin.yaml]
 labels:
   - pairs: { app.kubernetes.io/name: quarry, app.kubernetes.io/part-of: quarry }
 images:
-  - { name: quarry, newName: localhost/quarry, newTag: 0.5.0 }
+  - { name: quarry, newName: localhost/quarry, newTag: 0.6.0 }

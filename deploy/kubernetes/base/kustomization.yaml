@@ -14,4 +14,4 @@ configMapGenerator:
     files: [config.toml=datanode.toml]
     options: { labels: { app.kubernetes.io/component: datanode } }
 images:
-  - { name: quarry, newName: localhost/quarry, newTag: 0.5.0 }
+  - { name: quarry, newName: localhost/quarry, newTag: 0.6.0 }

@@ -17,7 +17,7 @@ spec:
       securityContext: { runAsNonRoot: true, fsGroup: 7400, seccompProfile: { type: RuntimeDefault } }
       containers:
         - name: client
-          image: localhost/quarry:0.5.0
+          image: localhost/quarry:0.6.0
           command: [sleep, infinity]
           securityContext: { allowPrivilegeEscalation: false, capabilities: { drop: [ALL] } }
           env:

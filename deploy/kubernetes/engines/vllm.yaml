@@ -28,7 +28,7 @@ spec:
       tolerations: [{ key: nvidia.com/gpu, operator: Exists, effect: NoSchedule }]
       containers:
         - name: vllm
-          image: localhost/quarry-vllm:0.5.0
+          image: localhost/quarry-vllm:0.6.0
           # The pod's /dev/shm outlives a killed container, whose files would fill it. Do not share it with other pods.
           command: [sh, -c, 'rm -rf /dev/shm/* && exec vllm serve "$@"', sh]
           # If the pods have only IPv6, add --host=:: for the probe.

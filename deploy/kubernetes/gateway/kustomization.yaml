@@ -9,4 +9,4 @@ labels:
   - pairs: { app.kubernetes.io/name: quarry, app.kubernetes.io/part-of: quarry }
     includeSelectors: true
 images:
-  - { name: quarry, newName: localhost/quarry, newTag: 0.5.0 }
+  - { name: quarry, newName: localhost/quarry, newTag: 0.6.0 }
