@@ -1,9 +1,9 @@
 //! CRC-32C of frame payloads.
 //!
 //! Checksumming touches every byte, so a payload that must also be copied is copied in the same pass. One core
-//! sums about 24 GB/s and a card moves 50, so a large call shares the work with other threads of its runtime.
+//! sums about 24 GB/s and a card moves 50, so a large call shares the work with other threads.
 
-use crate::gather::Gather;
+use crate::{copiers::Copiers, gather::Gather};
 use crc_fast::{CrcAlgorithm, Digest};
 use parking_lot::Mutex;
 use std::sync::{Arc, OnceLock, Weak};
@@ -19,6 +19,8 @@ const RESERVED_THREADS: usize = 2;
 
 /// Chunk size for copying, small enough that a chunk stays in the L1 cache between copy and checksum.
 const PIECE_BYTES: usize = 16 << 10;
+/// The same for the L2 cache. From main memory, longer copies are faster.
+const FILL_BYTES: usize = 64 << 10;
 
 /// The length and the checksum of a payload.
 #[derive(Clone, Copy, Debug)]
@@ -52,23 +54,22 @@ pub(crate) struct SharedSum {
 }
 
 impl SharedSum {
-    /// Starts helper tasks that sum `payloads` in their order. Returns an empty list if that does not pay.
-    pub(crate) fn start<'a>(payloads: impl Iterator<Item = &'a Gather> + Clone) -> Vec<Arc<Self>> {
-        if payloads.clone().map(Gather::len).sum::<usize>() < SHARED_CALL_BYTES_MIN || helpers() == 0 {
+    /// Lets `copiers` sum `payloads` in their order. Returns an empty list if that does not pay.
+    pub(crate) fn start<'a>(copiers: &Copiers, payloads: impl Iterator<Item = &'a Gather> + Clone) -> Vec<Arc<Self>> {
+        let helpers = copiers.threads().saturating_sub(RESERVED_THREADS).min(HELPERS_MAX);
+        if helpers == 0 || payloads.clone().map(Gather::len).sum::<usize>() < SHARED_CALL_BYTES_MIN {
             return Vec::new();
         }
         let sums: Vec<_> =
             payloads.map(|it| Arc::new(Self { payload: Mutex::new(it.clone()), crc: OnceLock::new() })).collect();
         // The call sums the first payload itself.
         let queue = Arc::new(Mutex::new(Vec::from_iter(sums.iter().skip(1).map(Arc::downgrade)).into_iter()));
-        for _ in 0..helpers() {
+        for _ in 0..helpers {
             let queue = Arc::clone(&queue);
             let next = move || queue.lock().next().as_ref().and_then(Weak::upgrade);
-            tokio::spawn(async move {
+            copiers.spawn(move || {
                 while let Some(sum) = next() {
                     sum.get();
-                    drop(sum);
-                    yield_now().await;
                 }
             });
         }
@@ -81,7 +82,7 @@ impl SharedSum {
     }
 }
 
-/// How many other threads may work on the checksums of one call.
+/// How many other threads of the runtime may work on the checksums of one call.
 pub(crate) fn helpers() -> usize {
     Handle::current().metrics().num_workers().saturating_sub(RESERVED_THREADS).min(HELPERS_MAX)
 }
@@ -129,6 +130,18 @@ pub(crate) fn gathered(buffers: impl IntoIterator<Item = impl AsRef<[u8]>>, to: 
     sum.map_or_else(|| of(to), |sum| narrow(sum.finalize()))
 }
 
+/// Lets `fill` write `buffers` piece by piece, and returns the sum of what it wrote. It gets the offset of each piece.
+pub(crate) fn filled<'a>(buffers: impl IntoIterator<Item = &'a mut [u8]>, fill: impl Fn(usize, &mut [u8])) -> Sum {
+    let mut sum = Digest::new(CrcAlgorithm::Crc32Iscsi);
+    let mut end = 0;
+    for piece in buffers.into_iter().flat_map(|buffer| buffer.chunks_mut(FILL_BYTES)) {
+        fill(end, piece);
+        sum.update(piece);
+        end += piece.len();
+    }
+    Sum { bytes: end as u64, crc: narrow(sum.finalize()) }
+}
+
 fn narrow(sum: u64) -> u32 {
     u32::try_from(sum).expect("a CRC-32 has 32 bits")
 }
@@ -161,12 +174,13 @@ mod tests {
         }
     }
 
-    #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+    #[tokio::test]
     async fn helpers_sum_a_large_call_ahead_and_then_let_go_of_its_payloads() {
         let payloads: Vec<Bytes> = (0..16).map(|byte| Bytes::from(vec![byte; 1 << 20])).collect();
         let gathers = Vec::from_iter(payloads.iter().cloned().map(Gather::from));
-        assert!(SharedSum::start(gathers[..2].iter()).is_empty());
-        let sums = SharedSum::start(gathers.iter());
+        let copiers = Copiers::new(4);
+        assert!(SharedSum::start(&copiers, gathers[..2].iter()).is_empty());
+        let sums = SharedSum::start(&copiers, gathers.iter());
         drop(gathers);
         while sums[15].crc.get().is_none() {
             yield_now().await;

@@ -37,6 +37,7 @@ pub mod blocks;
 mod checksum;
 mod client;
 mod config;
+mod copiers;
 mod endpoints;
 mod error;
 mod gather;

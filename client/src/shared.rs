@@ -6,6 +6,7 @@
 
 use crate::{
     config::local_path::LocalPath,
+    copiers::Copiers,
     endpoints::{
         Endpoints, monitor,
         provider::LazyProvider,
@@ -42,7 +43,12 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
-    pub(crate) fn new(session: Session, local: LocalRails, local_path: LocalPath) -> Result<Self, FabricError> {
+    pub(crate) fn new(
+        session: Session,
+        local: LocalRails,
+        local_path: LocalPath,
+        copiers: Copiers,
+    ) -> Result<Self, FabricError> {
         let session = Arc::new(session);
         let options = &session.options;
         let pool = || Pool::new(options.window_bytes);
@@ -54,6 +60,7 @@ impl Shared {
             LazyProvider::new(options.provider.clone()),
             rails,
             local_path,
+            copiers,
             Arc::clone(&write_window),
             [&read_window, &values].map(Arc::clone),
             &session,

@@ -21,8 +21,8 @@
 //! - **Memory outlives remote access.** An endpoint keeps remotely accessible memory alive until it is closed, even
 //!   after the registration is closed.
 //!
-//! A [`PipeServer`] also serves an endpoint's registrations to processes on its host, with the same keys and the same
-//! fence.
+//! A [`LocalPathServer`] also serves an endpoint's registrations to processes on its host, with the same keys and the
+//! same fence.
 //!
 //! Deliberately unsupported: retries, two-sided messages, and shared memory providers (their keys protect nothing).
 #![warn(missing_docs)]
@@ -34,9 +34,9 @@ pub mod baseline;
 mod endpoint;
 mod error;
 mod interfaces;
+mod local_path;
 mod memory;
 mod metrics;
-mod pipes;
 mod process;
 mod routes;
 
@@ -58,6 +58,13 @@ pub use endpoint::{
 };
 pub use error::{FabricError, OperationError};
 pub use interfaces::{Interface, RailName, RailNameError, own_numa_node};
+pub use local_path::{
+    client::{LocalPathClient, SharedBytes},
+    handshake::{Invitation, LocalPathError},
+    mappings::MappedSpan,
+    server::LocalPathServer,
+    users::UserGroup,
+};
 pub use memory::{
     Memory, inherit_memory_on_fork,
     locked::lock_limit,
@@ -66,12 +73,6 @@ pub use memory::{
     registration::{Access, LocalSpan, PoolRegistration, Registration, RemoteSpan},
 };
 pub use metrics::describe_metrics;
-pub use pipes::{
-    client::PipeClient,
-    handshake::{Invitation, PipeError},
-    server::PipeServer,
-    users::UserGroup,
-};
 pub use process::{
     child::without_our_descriptors,
     heap::{keep_freed_memory, release_freed_memory},

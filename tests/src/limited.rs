@@ -71,13 +71,25 @@ pub fn cluster_for(local: &LocalCluster, names: &[impl AsRef<str>]) -> Cluster {
 /// As for [`cluster_for`].
 #[must_use]
 pub fn limited_to(local: &LocalCluster, names: &[impl AsRef<str>]) -> Cluster {
+    with_identity(local, Role::Writer, |identity| identity.limited_to(names).expect("the names are valid"))
+}
+
+/// The cluster file of `local`, with credentials that have only `role`.
+///
+/// # Panics
+/// As for [`cluster_for`].
+#[must_use]
+pub fn with_role(local: &LocalCluster, role: Role) -> Cluster {
+    with_identity(local, role, |identity| identity)
+}
+
+fn with_identity(local: &LocalCluster, role: Role, limit: impl FnOnce(Identity) -> Identity) -> Cluster {
     let cluster = Cluster::from_file(local.cluster_file()).expect("the cluster file is valid");
     let root = Root::read(&local.dir().join("root.key")).expect("a local cluster keeps its root key");
-    let identity = Identity::client(root.cluster, &[Role::Writer], "limited").and_then(|it| it.limited_to(names));
+    let identity = limit(Identity::client(root.cluster, &[role], "limited").expect("a client may have the role"));
     let path = local.dir().join(format!("limited-{:016x}.pem", seed::random()));
     let validity = Validity::lasting(SystemClock.wall_ms(), VALID_FOR);
-    credentials::write(&path, &root, &identity.expect("the names are valid"), &[], validity)
-        .expect("the cluster's folder is writable");
+    credentials::write(&path, &root, &identity, &[], validity).expect("the cluster's folder is writable");
     cluster.with_credentials(path)
 }
 

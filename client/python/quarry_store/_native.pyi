@@ -27,6 +27,7 @@ __all__ = [
     "Rules",
     "Run",
     "RunWatch",
+    "SharedMemory",
     "Value",
     "Weights",
     "Writer",
@@ -62,6 +63,11 @@ class Value:
 @final
 class RawMemory:
     def __new__(cls, address: int, size: int, owner: object) -> Self: ...
+    def __buffer__(self, flags: int, /) -> memoryview: ...
+
+@final
+class SharedMemory:
+    def __new__(cls, size: int) -> Self: ...
     def __buffer__(self, flags: int, /) -> memoryview: ...
 
 @final

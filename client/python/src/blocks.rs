@@ -84,7 +84,7 @@ impl From<blocks::Outcome> for Outcome {
 impl Blocks {
     fn register(&self, buffer: &Bound<'_, PyAny>) -> PyResult<Call> {
         let shared = self.0.get()?.clone();
-        shared.registry.add(Exported::writable(buffer)?);
+        shared.registry.add(buffer.py(), Exported::writable(buffer)?);
         Call::new(None, async move {
             shared.pin().await;
             Ok(())

@@ -132,7 +132,7 @@ impl Client {
 
     fn register(&self, buffer: &Bound<'_, PyAny>) -> PyResult<Call> {
         let Connection { client, registry } = self.0.get()?.clone();
-        registry.add(Exported::writable(buffer)?);
+        registry.add(buffer.py(), Exported::writable(buffer)?);
         Call::new(
             None,
             async move { Ok(registry.pin(&client).await.map_err(quarry_client::PutError::Fabric)?) }.boxed(),

@@ -40,7 +40,7 @@ mod _native {
         call::Call,
         client::{Client, connect},
         logs::open_log,
-        memory::RawMemory,
+        memory::{RawMemory, SharedMemory},
         namespace::Namespace,
         objects::{Multipart, Objects, Reader, Rules, Run, RunWatch, Writer},
         pin::Pin,

@@ -8,6 +8,7 @@
 use crate::{failure::Exception, memory::Exported};
 use bytes::Bytes;
 use parking_lot::Mutex;
+use pyo3::Python;
 use quarry_client::{Buffer, Buffers, Client, FabricError};
 use quarry_fabric::Pool;
 use std::{
@@ -47,15 +48,13 @@ impl Region {
 }
 
 impl Registry {
-    pub(crate) fn add(&self, memory: Exported) {
-        let addresses = memory.addresses();
+    pub(crate) fn add(&self, py: Python<'_>, memory: Exported) {
+        let shared = memory.shared_pool(py);
         let mut regions = self.0.lock();
-        if !regions.iter().any(|region| region.contains(&addresses)) {
-            regions.extend(memory.into_pool().map(|pool| Region {
-                addresses,
-                pool,
-                registration: None,
-                tried: Arc::default(),
+        if !regions.iter().any(|region| region.contains(&memory.addresses())) {
+            regions.extend(shared.or_else(|| memory.into_pool()).map(|pool| {
+                let start = pool.as_ptr().addr();
+                Region { addresses: start..start + pool.capacity(), pool, registration: None, tried: Arc::default() }
             }));
         }
     }

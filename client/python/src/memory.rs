@@ -6,19 +6,21 @@
 //!
 //! As with `socket.recv_into`, the Python caller must not touch a buffer until the call that uses it has ended.
 
-use crate::failure::Exception;
+use crate::{failure::Exception, process::ProcessLocal};
+use parking_lot::Mutex;
 use pyo3::{
     buffer::PyUntypedBuffer,
+    exceptions::PyOSError,
     ffi, intern,
     prelude::*,
     types::{PyBytes, PyMemoryView},
 };
-use quarry_fabric::Pool;
+use quarry_fabric::{Pool, Span};
 use std::{
     ffi::c_int,
     ops::Range,
     ptr::{self, NonNull},
-    sync::Arc,
+    sync::{Arc, Weak},
 };
 
 /// Contiguous bytes of a Python object, of any item type. The export keeps the object alive.
@@ -103,6 +105,15 @@ impl Exported {
         Some(unsafe { Pool::borrow(bytes, self) })
     }
 
+    /// The pool of the [`SharedMemory`] in which the bytes lie, if any.
+    pub(crate) fn shared_pool(&self, _gil: Python<'_>) -> Option<Arc<Pool>> {
+        SHARED_POOLS
+            .lock()
+            .iter()
+            .filter_map(|pool| pool.get().ok()?.upgrade())
+            .find(|pool| pool.contains(self.as_ref()))
+    }
+
     fn bytes(&self) -> Option<NonNull<[u8]>> {
         let start = NonNull::new(ptr::with_exposed_provenance_mut(self.addresses.start))?;
         if self.len() > 0 { Some(NonNull::slice_from_raw_parts(start, self.len())) } else { None }
@@ -141,6 +152,36 @@ impl RawMemory {
         let Self { address, size, .. } = *this.get();
         let bytes = ptr::slice_from_raw_parts_mut(ptr::with_exposed_provenance_mut(address), size);
         // SAFETY: Python passes a valid view. The creator of `this` guarantees that its owner keeps the bytes alive.
+        unsafe { export(this.as_any(), bytes, true, view, flags) }
+    }
+}
+
+/// The pools of all [`SharedMemory`]. The GIL keeps a fork from copying the lock while it is held.
+static SHARED_POOLS: Mutex<Vec<ProcessLocal<Weak<Pool>>>> = Mutex::new(Vec::new());
+
+/// A writable buffer of zeros. Once it is registered, a data node on this host reads puts from it in place.
+#[pyclass(frozen, module = "quarry_store._native")]
+pub(crate) struct SharedMemory {
+    pool: ProcessLocal<Arc<Pool>>,
+    size: usize,
+}
+
+#[pymethods]
+impl SharedMemory {
+    #[new]
+    fn new(py: Python<'_>, size: usize) -> PyResult<Self> {
+        let pool = Pool::shared(size).map_err(|error| PyOSError::new_err(error.to_string()))?;
+        py.detach(|| pool.take_range(0..size).iter().for_each(Span::prepare));
+        let mut pools = SHARED_POOLS.lock();
+        pools.retain(|pool| pool.get().is_ok_and(|pool| pool.strong_count() > 0));
+        pools.push(ProcessLocal::new(Arc::downgrade(&pool)));
+        Ok(Self { pool: ProcessLocal::new(pool), size })
+    }
+
+    unsafe fn __getbuffer__(this: Bound<'_, Self>, view: *mut ffi::Py_buffer, flags: c_int) -> PyResult<()> {
+        let Self { pool, size } = this.get();
+        let bytes = ptr::slice_from_raw_parts_mut(pool.get()?.as_ptr().cast(), *size);
+        // SAFETY: Python passes a valid view. `this` keeps the pool alive, which has at least `size` bytes.
         unsafe { export(this.as_any(), bytes, true, view, flags) }
     }
 }

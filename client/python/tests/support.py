@@ -66,7 +66,7 @@ def damage(pids: Iterable[int], pattern: bytes) -> None:
     """Flips a bit wherever `pattern` occurs in the regions of an `own_cluster`'s data nodes."""
     flips = 0
     for pid in pids:
-        spans = re.findall(r"^(\w+)-(\w+) rw-p", Path(f"/proc/{pid}/maps").read_text(), re.MULTILINE)
+        spans = re.findall(r"^(\w+)-(\w+) rw-[ps]", Path(f"/proc/{pid}/maps").read_text(), re.MULTILINE)
         with open(f"/proc/{pid}/mem", "r+b", buffering=0) as memory:
             for start, end in ((int(start, 16), int(end, 16)) for start, end in spans):
                 if end - start >= 256 * MIB:

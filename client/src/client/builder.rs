@@ -3,6 +3,7 @@
 use super::Client;
 use crate::{
     config::{cluster::Cluster, local_path::LocalPath, locality::Locality, options::Options},
+    copiers::Copiers,
     endpoints::rails::host::LocalRails,
     error::ConnectError,
     session::{Session, control::Control},
@@ -168,6 +169,7 @@ impl ClientBuilder {
                 trust,
             } = self;
             let local_path = local_path.map_or_else(LocalPath::from_environment, Ok)?;
+            let copiers = Copiers::from_environment()?;
             let locality = locality.map_or_else(|| Locality::default().or_environment(), Ok)?;
             locality.check()?;
             options.check()?;
@@ -178,7 +180,8 @@ impl ClientBuilder {
             let counters = Arc::new(Counters::default());
             let control = Control::new(cluster, trust, &options, Arc::clone(&counters))?;
             control.describe(deadline).await?;
-            let shared = Arc::new(Shared::new(Session::new(options, locality, control, counters), rails, local_path)?);
+            let session = Session::new(options, locality, control, counters);
+            let shared = Arc::new(Shared::new(session, rails, local_path, copiers)?);
             let client = Client { shared, trusts_view: false };
             if let Some(algorithm) = congestion_control {
                 client.set_congestion_control(algorithm);

@@ -178,6 +178,15 @@ impl Client {
         Ok(self.register(Pool::new(bytes)?))
     }
 
+    /// Like [`buffers`](Self::buffers), for payloads that a data node on this host reads in place, which saves a put one
+    /// copy. Such a node can read the whole pool. Forked children do not inherit it.
+    ///
+    /// # Errors
+    /// [`FabricError`] if the allocation fails.
+    pub fn shared_buffers(&self, bytes: usize) -> Result<Buffers, FabricError> {
+        Ok(self.register(Pool::shared(bytes)?))
+    }
+
     /// Keeps an existing pool registered for reads and puts until the result is dropped.
     #[must_use]
     pub fn register(&self, pool: Arc<Pool>) -> Buffers {

@@ -19,7 +19,7 @@ pub enum LocalPath {
 }
 
 impl LocalPath {
-    /// The size from which a pipe is faster than a socket, whose reader can poll for a small transfer.
+    /// Below this size the fabric is about as fast, because it polls for a completion instead of waking threads.
     const GAINS_FROM_BYTES: u64 = 128 << 10;
 
     pub(crate) fn from_environment() -> Result<Self, ConnectError> {

@@ -1,20 +1,26 @@
-//! Sends a transfer through pipes if its data node is on this host, and offers this client the local path.
+//! Sends a transfer through shared memory if its data node is on this host, and offers this client the local path.
 //!
-//! The path lies below the reads and writes of `source.rs` and `transfer.rs`, and uses their addresses and keys. A
-//! transfer that fails on it is repeated on the fabric, so that failures are judged in one place. Only a timeout ends
-//! the transfer here.
+//! The path uses the addresses and keys of the reads and writes in `source.rs` and `transfer.rs`. A transfer that fails
+//! on it is repeated on the fabric, so that failures are judged in one place. Only a write's timeout ends it here.
 
-use super::{EndpointId, Endpoints, rails::host::routed_address};
+use super::{
+    Direction, EndpointId, Endpoints,
+    outbox::{LocalWrite, Outbox},
+    rails::host::routed_address,
+};
 use crate::{
     config::{local_path::LocalPath, locality::Distance},
     session::{Session, paths::Traffic},
 };
+use bytes::Bytes;
 use futures::future::join_all;
 use parking_lot::Mutex;
-use quarry_fabric::{FabricAddress, Invitation, OperationError, PipeClient, Wait};
+use quarry_fabric::{
+    FabricAddress, Invitation, LocalBuffer, LocalPathClient, MappedSpan, OperationError, Pieces, RemoteSpan, Wait,
+};
 use quarry_proto::{rpc, v1};
 use quarry_wire::ids::NodeId;
-use std::{collections::HashMap, io, sync::Arc, time::Duration};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 use tokio::{
     sync::SetOnce,
     time::{Instant, timeout_at},
@@ -22,7 +28,7 @@ use tokio::{
 
 /// Transfers wait this long for a path that is being opened, and then use the fabric meanwhile.
 const OPENING_WAIT: Duration = Duration::from_millis(10);
-/// How long after an attempt the next may begin: if the path has broken since, and if it never opened.
+/// How long after an attempt the next may begin: if the path has closed since, and if it never opened.
 const REOPEN_AFTER: Duration = Duration::from_secs(1);
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 
@@ -49,15 +55,29 @@ pub(crate) struct LocalPaths {
 struct Attempt {
     began: Instant,
     /// `None` if the node is on another host.
-    outcome: Option<SetOnce<Result<PipeClient, String>>>,
+    outcome: Option<SetOnce<Result<OpenPath, String>>>,
+}
+
+#[derive(Debug)]
+struct OpenPath {
+    client: LocalPathClient,
+    outbox: Outbox,
 }
 
 /// A path that is open, or may soon be.
+#[derive(Debug)]
 pub(super) struct Candidate(Arc<Attempt>);
+
+impl Candidate {
+    async fn opened(&self) -> Option<&OpenPath> {
+        let Attempt { began, outcome } = &*self.0;
+        timeout_at(*began + OPENING_WAIT, outcome.as_ref()?.wait()).await.ok()?.as_ref().ok()
+    }
+}
 
 impl Attempt {
     fn has_failed(&self) -> bool {
-        let is_unusable = |opened: &Result<PipeClient, _>| opened.as_ref().map_or(true, PipeClient::is_broken);
+        let is_unusable = |opened: &Result<OpenPath, _>| opened.as_ref().map_or(true, |path| path.client.is_closed());
         self.outcome.as_ref().is_none_or(|outcome| outcome.get().is_some_and(is_unusable))
     }
 
@@ -92,39 +112,77 @@ impl Endpoints {
         if attempt.has_failed() { None } else { Some(Candidate(attempt)) }
     }
 
-    /// Runs a `transfer` of `bytes` on a local path. Returns `None` if it must use the fabric after all.
-    pub(super) async fn transfer_locally<'a, F: Future<Output = io::Result<()>>>(
+    /// The bytes `remote` of the endpoint of `node` at `address`. Returns `None` if they must be read on the fabric.
+    pub(super) async fn map_locally(
         &self,
-        Candidate(attempt): &'a Candidate,
-        EndpointId { node, direction, rail, .. }: EndpointId,
-        bytes: u64,
+        candidate: &Candidate,
+        node: NodeId,
+        address: &FabricAddress,
+        remote: RemoteSpan,
+    ) -> Option<MappedSpan> {
+        if self.paths().skips(node, Traffic::Transfer(Direction::Read)) {
+            return None;
+        }
+        candidate.opened().await?.client.map(address, remote).await
+    }
+
+    /// Reads `remote` into `local`. Returns false if the read must use the fabric after all.
+    pub(super) async fn read_locally(
+        &self,
+        candidate: &Candidate,
+        (id, address): (EndpointId, &FabricAddress),
+        local: Pieces<LocalBuffer>,
+        remote: RemoteSpan,
+    ) -> bool {
+        let Some(span) = self.map_locally(candidate, id.node, address, remote).await else { return false };
+        let is_read = self.copiers.run(move || span.fill(&local).is_ok() && span.is_valid()).await;
+        if is_read {
+            self.record_local(id, remote.len);
+        }
+        is_read
+    }
+
+    /// Writes `head` and then `payload` to `remote`. Returns `None` if the write must use the fabric after all.
+    pub(super) async fn write_locally(
+        &self,
+        candidate: &Candidate,
+        (id, peer): (EndpointId, &FabricAddress),
+        (head, payload): (Option<&Pieces<LocalBuffer>>, Option<&Bytes>),
+        remote: RemoteSpan,
         wait: Wait,
-        transfer: impl FnOnce(&'a PipeClient) -> F,
     ) -> Option<Result<(), OperationError>> {
-        let traffic = Traffic::Transfer(direction);
+        let (node, traffic) = (id.node, Traffic::Transfer(Direction::Write));
         if self.paths().skips(node, traffic) {
             return Some(Err(OperationError::NotStarted));
         }
-        let opened = timeout_at(attempt.began + OPENING_WAIT, attempt.outcome.as_ref()?.wait()).await;
-        let pipes = opened.ok()?.as_ref().ok()?;
-        let activity = &self.flow(node, rail, direction).activity;
+        let OpenPath { client, outbox } = candidate.opened().await?;
+        let pool = payload.and_then(|payload| {
+            self.readers.lock().iter().find(|pool| pool.is_shared() && pool.contains(payload)).cloned()
+        });
+        let write = outbox.write(client, &self.copiers, LocalWrite { peer, remote, head, payload, pool });
+        let flow = self.flow(node, id.rail, Direction::Write);
         let outcome = tokio::select! {
             biased;
-            outcome = wait.run(activity, transfer(pipes)) => outcome,
+            outcome = wait.run(&flow.activity, write) => outcome,
             () = self.paths().until_skipped(node, traffic), if self.paths().limits().is_some() => None,
         };
         match outcome {
             Some(Ok(())) => {
-                activity.record();
-                self.counters.local_bytes.add(bytes);
+                self.record_local(id, remote.len);
                 Some(Ok(()))
             }
             Some(Err(error)) => {
-                tracing::debug!(%node, %error, ?direction, "a transfer left the local path");
+                tracing::debug!(%node, %error, "a write left the local path");
                 None
             }
+            // The node may still be copying. A repetition would let the write count as finished.
             None => Some(Err(OperationError::Deadline)),
         }
+    }
+
+    pub(super) fn record_local(&self, EndpointId { node, direction, rail, .. }: EndpointId, bytes: u64) {
+        self.flow(node, rail, direction).activity.record();
+        self.counters.local_bytes.add(bytes);
     }
 
     /// Opens the path to each live data node on this host.
@@ -174,16 +232,18 @@ fn is_on_this_host(session: &Session, node: NodeId, address: &FabricAddress) -> 
 }
 
 /// Asks `node` for an invitation, and connects. The error is for the user.
-async fn open(session: &Session, node: NodeId, setting: LocalPath) -> Result<PipeClient, String> {
+async fn open(session: &Session, node: NodeId, setting: LocalPath) -> Result<OpenPath, String> {
     if setting == LocalPath::Off {
         return Err("the client has turned the local path off".to_owned());
     }
+    let outbox = Outbox::new().map_err(|error| format!("this process gets no sealed shared memory: {error}"))?;
     let until = Instant::now() + session.options.attempt_timeout;
     let request = v1::DescribeFabricRequest { wants_local_path: true, ..Default::default() };
     let reply = session.control.try_node(node, rpc::describe_fabric(&request), until).await;
-    let offer = reply.map_err(|fault| fault.to_string())?.local_path.ok_or("the node's release has no local path")?;
+    let offer = reply.map_err(|fault| fault.to_string())?.local_path.ok_or("the node runs an earlier release")?;
     let secret = offer.secret[..].try_into().map_err(|_| offer.refusal)?;
     let invitation = Invitation { socket: offer.socket.to_vec(), secret };
-    let connected = timeout_at(until, PipeClient::connect(&invitation)).await;
-    connected.map_err(|_| "the node did not answer on its socket")?.map_err(|error| error.to_string())
+    let connected = timeout_at(until, LocalPathClient::connect(&invitation)).await;
+    let client = connected.map_err(|_| "the node did not answer on its socket")?.map_err(|error| error.to_string())?;
+    Ok(OpenPath { client, outbox })
 }

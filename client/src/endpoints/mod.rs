@@ -9,7 +9,7 @@
 //! | --- | --- |
 //! | `registry.rs`, `upkeep.rs` | open and close the endpoints |
 //! | `transfer.rs`, `source.rs` | run one write or read |
-//! | `local.rs` | moves their bytes through pipes instead, to a node on this host |
+//! | `local.rs`, `outbox.rs` | move their bytes through shared memory instead, to a node on this host |
 //! | `served.rs` | reads by calls instead, for a client without read keys |
 //! | `flow.rs` | fits large transfers to the speed of a path |
 //! | `monitor.rs`, `probe.rs` | probe the paths on which transfers have failed |
@@ -21,6 +21,7 @@ pub(crate) mod buffers;
 pub(crate) mod flow;
 pub(crate) mod local;
 pub(crate) mod monitor;
+mod outbox;
 pub(crate) mod peer_settings;
 pub(crate) mod pinning;
 pub(crate) mod probe;

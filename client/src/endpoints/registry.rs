@@ -15,6 +15,7 @@ use super::{
 };
 use crate::{
     config::local_path::LocalPath,
+    copiers::Copiers,
     session::{Session, paths::Paths},
     stats::Counters,
 };
@@ -47,6 +48,7 @@ pub(crate) struct Endpoints {
     pub(super) settings: PeerSettings,
     pub(super) served: Connections,
     pub(super) local: LocalPaths,
+    pub(crate) copiers: Copiers,
     /// The flows by node, rail and direction.
     pub(super) flows: Mutex<HashMap<(NodeId, u32, Direction), Arc<Flow>>>,
     pub(super) open: Mutex<HashMap<EndpointId, Arc<ClientEndpoint>>>,
@@ -63,6 +65,7 @@ impl Endpoints {
         provider: LazyProvider,
         rails: Rails,
         local_path: LocalPath,
+        copiers: Copiers,
         write_window: Arc<Pool>,
         readers: [Arc<Pool>; 2],
         session: &Arc<Session>,
@@ -81,6 +84,7 @@ impl Endpoints {
             settings: PeerSettings::new(Arc::clone(session)),
             served: Connections::new(session),
             local: LocalPaths::new(local_path),
+            copiers,
             flows: Mutex::default(),
             open: Mutex::default(),
             aborts: Mutex::default(),

@@ -3,10 +3,10 @@
 //! The read path builds a [`Source`], and then calls [`Endpoints::read`] for each operation. A read whose rail fails
 //! continues on another. Any other remote failure is recorded against the node's path.
 
-use super::{Direction, EndpointId, Endpoints, rails::RailKey};
+use super::{Direction, EndpointId, Endpoints, local::Candidate, rails::RailKey};
 use crate::session::paths::Traffic;
 use quarry_fabric::{
-    ClientEndpoint, FabricAddress, FabricError, LocalBuffer, OperationError, Pieces, PipeClient, RemoteSpan, Wait,
+    ClientEndpoint, FabricAddress, FabricError, LocalBuffer, MappedSpan, OperationError, Pieces, RemoteSpan, Wait,
 };
 use quarry_proto::v1;
 use quarry_wire::{
@@ -28,6 +28,15 @@ pub(crate) struct Source {
     paths: Vec<ReadPath>,
     /// The number of rails.
     pub(crate) width: usize,
+    /// Set by [`Endpoints::prefer_local_path`].
+    local: Option<Candidate>,
+}
+
+impl Source {
+    /// Whether [`Endpoints::map`] is worth a try.
+    pub(crate) fn is_local(&self) -> bool {
+        self.local.is_some()
+    }
 }
 
 /// One stripe of one rail: the local endpoint, and the remote address and read key there.
@@ -58,7 +67,25 @@ impl Endpoints {
             _ => keys.iter().map(on_rail).collect::<Result<_, _>>()?,
         };
         let region = Some((record.region, record.incarnation));
-        Ok(Source { node, region, epoch: record.epoch, width: paths.len(), paths })
+        Ok(Source { node, region, epoch: record.epoch, width: paths.len(), paths, local: None })
+    }
+
+    /// Lets a batch of `bytes` use the local path, if the node is on this host. Locks the view.
+    pub(crate) fn prefer_local_path(&self, source: &mut Source, bytes: u64) {
+        source.local = self.local_path(source.node, &source.paths[0].address, bytes);
+    }
+
+    /// The `bytes` at `offset`, for the caller to copy by itself. Returns `None` if they need a [read](Self::read).
+    pub(crate) async fn map(&self, source: &Source, offset: u64, bytes: u64) -> Option<MappedSpan> {
+        let path = &source.paths[0];
+        let remote = RemoteSpan { address: path.base + offset, key: path.key, len: bytes };
+        self.map_locally(source.local.as_ref()?, source.node, &path.address, remote).await
+    }
+
+    /// Counts a valid copy of mapped bytes as a read.
+    pub(crate) fn record_mapped_read(&self, source: &Source, bytes: u64) {
+        self.record_local(source.paths[0].id, bytes);
+        self.record_read(source.node, bytes);
     }
 
     /// Adds the further stripes that `find` knows, given a rail, the key there, and how many stripes are wanted.
@@ -88,7 +115,7 @@ impl Endpoints {
         let address = FabricAddress::from_bytes(&staged.address)?;
         let endpoint = self.endpoint(id, &address, &staged.provider)?;
         let path = ReadPath { id, endpoint, address, base: staged.start, key: staged.read_key };
-        Ok(Source { node, region: None, epoch: RegionEpoch(0), paths: vec![path], width: 1 })
+        Ok(Source { node, region: None, epoch: RegionEpoch(0), paths: vec![path], width: 1, local: None })
     }
 
     fn read_path(
@@ -121,22 +148,18 @@ impl Endpoints {
             let path = other.as_deref().unwrap_or(&source.paths[worker % source.paths.len()]);
             let remote = RemoteSpan { address: path.base + offset, key: path.key, len: bytes };
             let aborts = *self.aborts.lock();
-            let mut outcome = None;
-            if let Some(candidate) = self.local_path(source.node, &path.address, bytes) {
-                let read = |pipes| PipeClient::read(pipes, &path.address, &local, remote);
-                outcome = Box::pin(self.transfer_locally(&candidate, path.id, bytes, wait, read)).await;
+            if let Some(candidate) = self.local_path(source.node, &path.address, bytes)
+                && Box::pin(self.read_locally(&candidate, (path.id, &path.address), local.clone(), remote)).await
+            {
+                self.record_read(source.node, bytes);
+                return Ok(());
             }
-            let outcome = match outcome {
-                Some(outcome) => outcome,
-                None => {
-                    let read = pin!(path.endpoint.read(&path.address, local.clone(), remote, wait));
-                    self.supervise(path.id, &path.endpoint, read).await
-                }
+            let outcome = {
+                let read = pin!(path.endpoint.read(&path.address, local.clone(), remote, wait));
+                self.supervise(path.id, &path.endpoint, read).await
             };
             let Err(error) = outcome else {
-                self.paths().record_success(source.node, Direction::Read);
-                self.counters.reads.add(1);
-                self.counters.read_bytes.add(bytes);
+                self.record_read(source.node, bytes);
                 return Ok(());
             };
             if *self.aborts.lock() != aborts {
@@ -165,6 +188,12 @@ impl Endpoints {
         let record = self.session.control.view().read().record(region, incarnation).cloned()?;
         let path = self.source(&record, bytes).ok()?.paths.into_iter().next()?;
         (self.rails.has_failed(source.node, path.id.rail) != Some(true)).then_some(path)
+    }
+
+    fn record_read(&self, node: NodeId, bytes: u64) {
+        self.paths().record_success(node, Direction::Read);
+        self.counters.reads.add(1);
+        self.counters.read_bytes.add(bytes);
     }
 
     fn record_failed_read(&self, node: NodeId, began: Instant, error: &OperationError) {

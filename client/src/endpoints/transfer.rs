@@ -9,9 +9,7 @@ use super::{Direction, EndpointId, Endpoints, rails};
 use crate::session::paths::Traffic;
 use bytes::Bytes;
 use futures::future::Either;
-use quarry_fabric::{
-    Activity, ClientEndpoint, FabricAddress, LocalBuffer, OperationError, Pieces, PipeClient, RemoteSpan, Wait,
-};
+use quarry_fabric::{Activity, ClientEndpoint, FabricAddress, LocalBuffer, OperationError, Pieces, RemoteSpan, Wait};
 use quarry_wire::{ids::NodeId, limits::RAILS_MAX};
 use std::{
     pin::{Pin, pin},
@@ -56,8 +54,8 @@ impl Endpoints {
             EndpointId { node: target.node, direction: Direction::Write, rail: target.rail, stripe: target.stripe };
         let mut outcome = None;
         if let Some(candidate) = self.local_path(target.node, target.address, bytes) {
-            let write = |pipes| PipeClient::write(pipes, target.address, pieces, lent, remote);
-            outcome = Box::pin(self.transfer_locally(&candidate, id, bytes, wait, write)).await;
+            outcome =
+                Box::pin(self.write_locally(&candidate, (id, target.address), (pieces, lent), remote, wait)).await;
         }
         let outcome = match outcome {
             Some(outcome) => outcome,

@@ -66,7 +66,7 @@ impl Scatter {
     }
 
     /// The share of each buffer in the first `bytes`.
-    fn leading(&mut self, mut bytes: usize) -> impl Iterator<Item = &mut [u8]> {
+    pub(crate) fn leading(&mut self, mut bytes: usize) -> impl Iterator<Item = &mut [u8]> {
         once(&mut self.first).chain(&mut self.further).map(move |buffer| {
             let length = buffer.len().min(bytes);
             bytes -= length;

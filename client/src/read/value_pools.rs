@@ -58,12 +58,17 @@ impl ValuePools {
     /// Copies a value out of the read window, into the copy pool if it has room. The heap is slower, because glibc
     /// returns a dropped batch to the kernel and the next batch faults every page in again.
     pub(crate) fn copy_of(&self, payload: &[u8]) -> Bytes {
-        let take =
-            || self.copies.get_or_init(|| Pool::inherited(COPY_POOL_BYTES).ok()).as_ref()?.try_take(payload.len());
-        let span = if payload.len() >= POOLED_COPY_BYTES_MIN { take() } else { None };
-        let Some(mut span) = span else { return Bytes::copy_from_slice(payload) };
+        let Some(mut span) = self.try_take_for_copy(payload.len()) else { return Bytes::copy_from_slice(payload) };
         span.bytes().copy_from_slice(payload);
         span.into_bytes()
+    }
+
+    /// Memory of the copy pool, which no operation on the fabric may use.
+    pub(crate) fn try_take_for_copy(&self, bytes: usize) -> Option<Span> {
+        if bytes < POOLED_COPY_BYTES_MIN {
+            return None;
+        }
+        self.copies.get_or_init(|| Pool::inherited(COPY_POOL_BYTES).ok()).as_ref()?.try_take(bytes)
     }
 
     fn take_extra(self: &Arc<Self>, bytes: usize) -> Option<Span> {

@@ -13,6 +13,7 @@ use super::{
 };
 use crate::{
     checksum::SharedSum,
+    copiers::Copiers,
     endpoints::Endpoints,
     error::PutError,
     gather::Gather,
@@ -149,7 +150,7 @@ impl Writer {
                 Err(error) => results[index] = Some(Err(error)),
             }
         }
-        by_pool.values_mut().for_each(|values| share_checksums(values));
+        by_pool.values_mut().for_each(|values| share_checksums(&self.endpoints.copiers, values));
         let groups = by_pool.into_iter().map(|(pool_key, values)| PutGroup {
             pool: self.pools.get(pool_key),
             values,
@@ -291,11 +292,11 @@ impl Writer {
 }
 
 /// Lets other threads sum the payloads that are sent in place. The others are summed while they are copied.
-fn share_checksums(values: &mut [PendingPut]) {
+fn share_checksums(copiers: &Copiers, values: &mut [PendingPut]) {
     fn lent(value: &PendingPut) -> Option<&Gather> {
         if let Payload::Lent(bytes) = &value.payload { Some(bytes) } else { None }
     }
-    let sums = SharedSum::start(values.iter().filter_map(lent));
+    let sums = SharedSum::start(copiers, values.iter().filter_map(lent));
     values
         .iter_mut()
         .filter(|value| lent(value).is_some())

@@ -5,7 +5,7 @@
 //! an old key from working again. Each of the `rails` has lanes, readers and ports of its own. `zeroing` hides a
 //! slab's earlier contents from a limited writer, and `confirmed` lists the bytes that a limited reader may get.
 //! `reservations` has the journal space of the armed grants. `local_path` lets clients on this host reach the same
-//! endpoints through pipes.
+//! endpoints through shared memory.
 
 pub(crate) mod arm_refusals;
 pub mod claims;

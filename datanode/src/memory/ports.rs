@@ -16,7 +16,7 @@ use crate::{
     memory::{claims::NodeTime, clock::Clock},
 };
 use parking_lot::Mutex;
-use quarry_fabric::{Endpoint, EndpointConfig, FabricError, PipeServer, Provider};
+use quarry_fabric::{Endpoint, EndpointConfig, FabricError, LocalPathServer, Provider};
 use quarry_wire::limits::GRANT_TTL_MAX;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -41,7 +41,7 @@ pub(crate) struct Ports {
     /// The thread that serves stripe 0.
     first_poller: usize,
     /// Also serves each endpoint, to clients on this host.
-    pipes: Option<Arc<PipeServer>>,
+    local_path: Option<Arc<LocalPathServer>>,
     clock: Clock,
     table: Mutex<Table>,
 }
@@ -68,7 +68,7 @@ impl Ports {
             ip: Mutex::new(config.bind),
             config,
             first_poller: 0,
-            pipes: None,
+            local_path: None,
             clock: Clock::start(),
             table: Mutex::new(table),
         }
@@ -79,8 +79,8 @@ impl Ports {
         Self { first_poller, ..self }
     }
 
-    pub(crate) fn with_pipes(self, pipes: Option<Arc<PipeServer>>) -> Self {
-        Self { pipes, ..self }
+    pub(crate) fn with_local_path(self, local_path: Option<Arc<LocalPathServer>>) -> Self {
+        Self { local_path, ..self }
     }
 
     pub(crate) fn ip(&self) -> IpAddr {
@@ -128,8 +128,8 @@ impl Ports {
     pub(crate) fn open_at(&self, port: Option<u16>, stripe: usize) -> Result<Arc<Endpoint>, FabricError> {
         let config = EndpointConfig { bind: self.ip(), port, ..self.config.clone() };
         let endpoint = Arc::new(Endpoint::open_stripe(config, self.first_poller + stripe)?);
-        if let Some(pipes) = &self.pipes {
-            pipes.add(&endpoint);
+        if let Some(server) = &self.local_path {
+            server.add(&endpoint);
         }
         let mut table = self.table.lock();
         if let Some(port) = port

@@ -172,7 +172,7 @@ impl Rails {
         providers.extend(found.rails.iter().map(|rail| rail.provider.clone()));
         let has_card = providers.iter().any(Provider::is_card);
         let rails = Self {
-            local_path: if has_card { LocalPath::default() } else { LocalPath::open(&config.local_path)? },
+            local_path: if has_card { LocalPath::default() } else { LocalPath::open(config)? },
             rails: (0..RAILS_MAX).map(|_| OnceLock::new()).collect(),
             search: Some(search),
             port_range: config.fabric_ports,
@@ -201,7 +201,7 @@ impl Rails {
         let endpoints = EndpointConfig { provider: provider.clone(), bind: *ip, port: None, spin: Duration::ZERO };
         // The first port is random, because clients may still have connections to the ports of the previous process.
         let ports = Ports::new(endpoints, self.port_range, u16::from_le_bytes(entropy::bytes()));
-        let ports = ports.with_pipes(self.local_path.server().cloned());
+        let ports = ports.with_local_path(self.local_path.server().cloned());
         // `served_from` sets the thread that polls the first stripe, so that the rails do not all begin with the same
         // one.
         place.get_or_init(|| Rail::new(ports.served_from(number), interface.clone()));

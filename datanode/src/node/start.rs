@@ -266,7 +266,7 @@ impl Prepared {
         let mut memories = if rails.has_card() {
             mappings::allocate(&config.data_dir, &sizes)?
         } else {
-            sizes.into_iter().map(Memory::allocate).collect::<Result<_, _>>()?
+            sizes.into_iter().map(|bytes| rails.local_path.allocate(bytes)).collect::<Result<_, _>>()?
         };
         let probe_memory = if probe_bytes > 0 { memories.pop() } else { None };
         let staging = if staging_bytes > 0 { memories.pop() } else { None };

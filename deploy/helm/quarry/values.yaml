@@ -124,7 +124,7 @@ rdma:
   # The name under which your device plugin offers the NICs.
   resource: rdma/hca
 
-# Lets engines reach the data node on their machine through pipes. It trusts them with that node's memory.
+# Lets engines reach the data node on their machine through shared memory. It trusts them with that node's memory.
 # The socket is in the machines' folder /run/quarry-local/NAMESPACE, which a container that runs as root hands to the node.
 localPath:
   enabled: false

@@ -74,6 +74,23 @@ impl Pieces<LocalBuffer> {
         Ok(())
     }
 
+    /// Does the work of a write whose bytes leave in another way.
+    ///
+    /// # Errors
+    /// [`FabricError::OutOfRange`] unless `into` is exactly as long as the pieces.
+    pub fn copy_out(&self, mut into: &mut [u8]) -> Result<(), FabricError> {
+        let length = self.iter().map(|piece| piece.range.len()).sum();
+        if into.len() != length {
+            return Err(FabricError::OutOfRange { start: 0, end: into.len(), length });
+        }
+        for piece in self.iter() {
+            let own;
+            (own, into) = into.split_at_mut(piece.range.len());
+            piece.memory.copy_out(piece.range.start, own)?;
+        }
+        Ok(())
+    }
+
     /// The pieces that hold `range` of these bytes, or `None` if they hold none of it.
     #[must_use]
     pub fn slice(&self, range: Range<usize>) -> Option<Self> {

@@ -11,8 +11,8 @@ use crate::{
         Domain, RawEndpoint,
         raw::{BindAddress, Direction},
     },
+    local_path::windows::Windows,
     metrics::Meters,
-    pipes::windows::Windows,
 };
 use parking_lot::{Mutex, RwLock};
 use std::{

@@ -1,12 +1,12 @@
 //! Memory that the network may read and write.
 //!
-//! Mappings are anonymous, zeroed and page-aligned, and large ones use huge pages. By default, children do not inherit
+//! Mappings are zeroed and page-aligned, and large ones use huge pages. By default, children do not inherit
 //! them. A peer may change the bytes at any time, so they cannot be borrowed. Callers copy them in and out, and
 //! validate the copy.
 //!
 //! Data nodes keep their regions in a `Memory`, and clients their pools.
 
-use super::copy::copy_opaque;
+use super::{copy::copy_opaque, shared::SharedFile};
 use crate::FabricError;
 use bytes::Bytes;
 use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap_anonymous, munmap};
@@ -22,7 +22,7 @@ use std::{
 };
 
 /// Below this size huge pages cannot help.
-const HUGE_PAGE_BYTES: usize = 2 << 20;
+pub(crate) const HUGE_PAGE_BYTES: usize = 2 << 20;
 
 /// Set by [`inherit_memory_on_fork`].
 static INHERITED: AtomicBool = AtomicBool::new(false);
@@ -36,10 +36,12 @@ pub fn inherit_memory_on_fork() {
 
 /// Zeroed, page-aligned memory, unmapped on drop. Endpoints and operations that may access it hold an `Arc` to it.
 pub struct Memory {
-    start: NonNull<u8>,
-    length: usize,
+    pub(super) start: NonNull<u8>,
+    pub(super) length: usize,
     /// Keeps the memory of a [borrowed pool](crate::Pool::borrow) alive. Such memory is not unmapped.
-    owner: Option<Box<dyn Send + Sync + UnwindSafe + RefUnwindSafe>>,
+    pub(super) owner: Option<Box<dyn Send + Sync + UnwindSafe + RefUnwindSafe>>,
+    /// `None` for anonymous memory.
+    pub(crate) shared: Option<SharedFile>,
 }
 
 // SAFETY: the mapping is not tied to a thread. Shared access goes through `copy_in` and `copy_out`, whose copies are
@@ -65,8 +67,8 @@ impl Memory {
         if bytes == 0 {
             return Err(FabricError::Empty { what: "an allocation" });
         }
-        let start = map(address, bytes).map_err(|error| system("mmap", error))?;
-        let memory = Self { start, length: bytes, owner: None };
+        let start = map(address, bytes, ProtFlags::READ | ProtFlags::WRITE).map_err(|error| system("mmap", error))?;
+        let memory = Self { start, length: bytes, owner: None, shared: None };
         // A fork would make these pages copy-on-write, and an RDMA card would keep writing to the wrong copy.
         if !INHERITED.load(Ordering::Relaxed) {
             memory.advise(Advice::LinuxDontFork).map_err(|error| system("madvise(MADV_DONTFORK)", error))?;
@@ -89,7 +91,12 @@ impl Memory {
     /// # Safety
     /// `bytes` is non-empty, and stays mapped until `owner` is dropped. It is writable, or the result is never written.
     pub(crate) unsafe fn borrow(bytes: NonNull<[u8]>, owner: impl Send + Sync + 'static) -> Arc<Self> {
-        Arc::new(Self { start: bytes.cast(), length: bytes.len(), owner: Some(Box::new(AssertUnwindSafe(owner))) })
+        Arc::new(Self {
+            start: bytes.cast(),
+            length: bytes.len(),
+            owner: Some(Box::new(AssertUnwindSafe(owner))),
+            shared: None,
+        })
     }
 
     /// Wraps immutable bytes, or returns `None` if they are empty.
@@ -126,6 +133,7 @@ impl Memory {
     /// # Errors
     /// [`FabricError::System`] if memory is short.
     pub fn populate(&self) -> Result<(), FabricError> {
+        self.prepare(0..self.length);
         match self.advise(Advice::LinuxPopulateWrite) {
             // Kernels before 5.14 do not know this advice: touch every page instead.
             Err(rustix::io::Errno::INVAL) => (0..self.length).step_by(4096).try_for_each(|at| self.copy_in(at, &[0])),
@@ -192,6 +200,16 @@ impl Memory {
         Ok(())
     }
 
+    /// Fills `range` from `offset` of another memory.
+    pub(crate) fn copy_from(&self, range: Range<usize>, source: &Self, offset: usize) -> Result<(), FabricError> {
+        assert!(!std::ptr::eq(self, source), "the ranges could overlap");
+        let (from, to) = (source.at(offset, range.len())?, self.at(range.start, range.len())?);
+        // SAFETY: `at` checked both ranges, which live as long as their memories. No reference points to `range`, as
+        // for `copy_in`.
+        unsafe { copy_opaque(from, to, range.len()) };
+        Ok(())
+    }
+
     /// Address of the first byte, for libfabric.
     pub(crate) fn start(&self) -> *mut u8 {
         self.start.as_ptr()
@@ -207,7 +225,7 @@ impl Memory {
         Ok(unsafe { self.start().add(offset) })
     }
 
-    fn advise(&self, advice: Advice) -> rustix::io::Result<()> {
+    pub(super) fn advise(&self, advice: Advice) -> rustix::io::Result<()> {
         // SAFETY: the range is our own mapping, and none of the advice that we give discards pages.
         unsafe { madvise(self.start().cast(), self.length, advice) }
     }
@@ -233,7 +251,7 @@ impl fmt::Debug for Memory {
 
 /// Maps `bytes`, at a multiple of the huge page size if they fill one. A single small page would make an RDMA card
 /// translate the whole registration by small pages.
-fn map(hint: usize, bytes: usize) -> rustix::io::Result<NonNull<u8>> {
+pub(super) fn map(hint: usize, bytes: usize, access: ProtFlags) -> rustix::io::Result<NonNull<u8>> {
     let slack = if bytes >= HUGE_PAGE_BYTES { HUGE_PAGE_BYTES } else { 0 };
     // SAFETY: `sysconf` has no preconditions.
     let page_bytes = usize::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).expect("Linux knows its page size");
@@ -241,8 +259,7 @@ fn map(hint: usize, bytes: usize) -> rustix::io::Result<NonNull<u8>> {
     let hint = std::ptr::without_provenance_mut(hint);
     let flags = MapFlags::PRIVATE | MapFlags::NORESERVE;
     // SAFETY: without MAP_FIXED the address is only a hint, so the new mapping touches no existing memory.
-    let mapped =
-        unsafe { mmap_anonymous(hint, pages.saturating_add(slack), ProtFlags::READ | ProtFlags::WRITE, flags) }?;
+    let mapped = unsafe { mmap_anonymous(hint, pages.saturating_add(slack), access, flags) }?;
     let mapped = mapped.cast::<u8>();
     let head = mapped.addr().next_multiple_of(slack.max(1)) - mapped.addr();
     for (offset, length) in [(0, head), (head + pages, slack - head)] {
@@ -254,7 +271,7 @@ fn map(hint: usize, bytes: usize) -> rustix::io::Result<NonNull<u8>> {
     Ok(NonNull::new(mapped.wrapping_add(head)).expect("mmap without MAP_FIXED never returns address zero"))
 }
 
-fn system(call: &'static str, error: rustix::io::Errno) -> FabricError {
+pub(super) fn system(call: &'static str, error: rustix::io::Errno) -> FabricError {
     FabricError::System { call, text: error.to_string(), hint: crate::error::errno_hint(error.raw_os_error()) }
 }
 

@@ -123,6 +123,15 @@ impl Pool {
         Memory::allocate_inherited(bytes).map(Self::over)
     }
 
+    /// Creates a pool from which a server of the local path reads [writes](crate::SharedBytes) by itself. Each server
+    /// that gets one can read the whole pool, and none can change it.
+    ///
+    /// # Errors
+    /// As [`Memory::allocate_shared`].
+    pub fn shared(bytes: usize) -> Result<Arc<Self>, FabricError> {
+        Memory::allocate_shared(bytes.checked_next_multiple_of(SPAN_ALIGN).unwrap_or(bytes)).map(Self::over)
+    }
+
     /// Creates a pool over existing memory, such as the buffer of another language. The last user drops `owner`, on
     /// any thread.
     ///
@@ -143,6 +152,18 @@ impl Pool {
     #[must_use]
     pub fn capacity(&self) -> usize {
         self.memory.len()
+    }
+
+    /// Whether the pool is [shared](Self::shared).
+    #[must_use]
+    pub fn is_shared(&self) -> bool {
+        self.memory.shared.is_some()
+    }
+
+    /// All of the pool's memory, for another language. While a span exists, its bytes must be accessed only through it.
+    #[must_use]
+    pub fn as_ptr(&self) -> *mut [u8] {
+        std::ptr::slice_from_raw_parts_mut(self.memory.start(), self.memory.len())
     }
 
     /// Whether `bytes` lie in the pool's memory.
@@ -204,7 +225,7 @@ impl Pool {
         Some(Span { pool: Arc::clone(self), range, length })
     }
 
-    /// Only for registration with local access.
+    /// Only for registration with local access, and as the source of a write.
     pub(crate) fn memory(&self) -> &Arc<Memory> {
         &self.memory
     }
@@ -223,6 +244,11 @@ impl Span {
     #[expect(clippy::len_without_is_empty, reason = "it is never empty")]
     pub fn len(&self) -> usize {
         self.length
+    }
+
+    /// In a [shared pool](Pool::shared), allocates huge pages for these bytes, unless it has tried before. Blocks.
+    pub fn prepare(&self) {
+        self.pool.memory.prepare(self.range.clone());
     }
 
     /// The pool that the span belongs to.

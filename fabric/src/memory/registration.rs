@@ -6,8 +6,8 @@
 use crate::{
     FabricError, Memory, Pool, Span,
     backend::{Domain, Region, raw},
+    local_path::windows::Window,
     memory::pieces::Pieces,
-    pipes::windows::Window,
 };
 use libfabric_sys::flags;
 use parking_lot::Mutex;

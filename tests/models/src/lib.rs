@@ -27,6 +27,8 @@ mod late_pin;
 #[cfg(test)]
 mod lease;
 #[cfg(test)]
+mod local_path;
+#[cfg(test)]
 mod lookup;
 #[cfg(test)]
 mod marker;
@@ -34,8 +36,6 @@ mod marker;
 mod multipart;
 #[cfg(test)]
 mod origin;
-#[cfg(test)]
-mod pipes;
 #[cfg(test)]
 mod rails;
 #[cfg(test)]

@@ -3,7 +3,8 @@
 //! Several reads run concurrently in the caller's task, in the order of `schedule.rs`, so verification overlaps with
 //! transfer. A payload is either read into the window and copied once, or read directly into its destination
 //! (`payload_target.rs`). Either way `check.rs` verifies it in memory that no other party can write. A cancelled call,
-//! or a read that loses to its hedge, frees its memory when its operations complete.
+//! or a read that loses to its hedge, frees its memory when its operations complete. From a node on this host, the
+//! client's own threads copy each payload instead (`mapped.rs`), which needs no hedge.
 //!
 //! A *plan* (`plan.rs`) names one copy of each wanted value. A *run* is a range of adjacent frames that one read
 //! fetches. A run has a *fallback* if all its values have another copy. A read is *overdue* shortly before it is late
@@ -11,12 +12,13 @@
 
 use crate::{
     checksum::{self, Sum},
-    endpoints::{ServedRegion, transfer_time},
+    endpoints::{ServedRegion, Source, transfer_time},
     read::{
         check::{CopyError, Expected},
         fetch::{
             Fetcher,
             hedge::Overdue,
+            mapped::{self, Destination, FrameCopy},
             parts::{Part, Parts},
             plan::{Frame, Plan, RUN_BYTES, Run, Trouble, plan_hedge},
             records::FailedRegions,
@@ -107,7 +109,7 @@ impl<'e, 'a> Execution<'e, 'a> {
         let Fetcher { endpoints, stripes, .. } = batch.fetcher;
         let mut bytes = vec![0; plan.regions.len()];
         plan.runs.iter().for_each(|run| bytes[run.region] += run.bytes);
-        let source = |(&(region, incarnation), bytes): (&(RegionId, _), u64)| {
+        let source = |(&(region, incarnation), &bytes): (&(RegionId, _), &u64)| {
             let unreachable = |last: &str| CopyError::Unreachable { node: region.node, last: last.to_owned() };
             let record = view.record(region, incarnation);
             let record = record.ok_or_else(|| unreachable("the region incarnation that held the copy is gone"))?;
@@ -125,7 +127,13 @@ impl<'e, 'a> Execution<'e, 'a> {
                 if error.is_local() { CopyError::Local(Box::new(error)) } else { unreachable(&error.to_string()) }
             })
         };
-        let sources = plan.regions.iter().zip(bytes).map(source).collect();
+        let mut sources: Vec<_> = plan.regions.iter().zip(&bytes).map(source).collect();
+        drop(view);
+        for (source, bytes) in sources.iter_mut().zip(bytes) {
+            if let Ok(RegionSource::OneSided(source)) = source {
+                endpoints.prefer_local_path(source, bytes);
+            }
+        }
         Self { batch, plan, sources, is_hedge: false, late: Mutex::default(), stalled: Mutex::default() }
     }
 
@@ -139,8 +147,9 @@ impl<'e, 'a> Execution<'e, 'a> {
         }
         let runs = self.plan.runs.iter().map(|run| (self.node(run), run.bytes));
         let mut schedule = Schedule::new(runs, self.batch.fetcher.session.next_call_id() >> 32);
-        for ((region, _), source) in self.plan.regions.iter().zip(&self.sources) {
-            schedule.widen(region.node, source.as_ref().map_or(1, RegionSource::width));
+        for (index, ((region, _), source)) in self.plan.regions.iter().zip(&self.sources).enumerate() {
+            let threads = self.local_source(index).map(|_| self.batch.fetcher.endpoints.copiers.threads());
+            schedule.widen(region.node, threads.unwrap_or_else(|| source.as_ref().map_or(1, RegionSource::width)));
         }
         let schedule = Mutex::new(schedule);
         let first_permits = from_fn(|| schedule.lock().start());
@@ -186,7 +195,14 @@ impl<'e, 'a> Execution<'e, 'a> {
             self.frames(run).iter().for_each(|frame| gets[frame.get].postpone(frame.copy));
             return false;
         }
-        let outcome = match self.reason_to_skip(run, latency) {
+        let reason_to_skip = self.reason_to_skip(run, latency);
+        if reason_to_skip.is_none()
+            && let Some(source) = self.local_source(run.region)
+            && Box::pin(self.read_mapped(run, source)).await
+        {
+            return true;
+        }
+        let outcome = match reason_to_skip {
             Some(error) => Err(error),
             None if run.direct => self.read_direct(run, window, posting).await,
             None => self.read_window(run, window, posting).await,
@@ -216,6 +232,45 @@ impl<'e, 'a> Execution<'e, 'a> {
             return Some(self.unreachable(run, &"another read from this region has just failed"));
         }
         None
+    }
+
+    /// The source of a region whose frames this client may copy by itself. A hedge must not take a get's buffers for
+    /// that, because it is dropped with them if it loses.
+    fn local_source(&self, region: usize) -> Option<&Source> {
+        match &self.sources[region] {
+            Ok(RegionSource::OneSided(source)) if source.is_local() && !self.is_hedge => Some(source),
+            _ => None,
+        }
+    }
+
+    /// Copies the frames of `run` out of the node's memory. Returns false if they must be read on the fabric after all.
+    async fn read_mapped(&self, run: &Run, source: &Source) -> bool {
+        let Fetcher { endpoints, values, .. } = self.batch.fetcher;
+        let Some(span) = endpoints.map(source, run.offset, run.bytes).await else { return false };
+        let prepare = |frame: &Frame| {
+            let given = self.batch.gets.lock()[frame.get].into.take();
+            let destination = Destination::new(given, values, length(frame.payload));
+            FrameCopy::new(length(frame.offset - run.offset), length(frame.header), length(frame.payload), destination)
+        };
+        let copies = self.frames(run).iter().map(prepare).collect();
+        let copies = mapped::copy(&endpoints.copiers, &span, copies, self.plan.runs.len() == 1).await;
+        let is_read = span.is_valid();
+        if is_read {
+            endpoints.record_mapped_read(source, run.bytes);
+        }
+        let mut gets = self.batch.gets.lock();
+        for (frame, copy) in self.frames(run).iter().zip(copies) {
+            let get = &mut gets[frame.get];
+            let is_valid = is_read && self.verify_frame(get, run, frame.offset, &copy.head, copy.payload);
+            let (buffers, value) = copy.destination.into_parts();
+            if let Some(buffers) = buffers {
+                get.return_buffers(buffers);
+            }
+            if is_valid {
+                get.complete(value, length(frame.payload));
+            }
+        }
+        is_read
     }
 
     /// Reads whole frames into the window and copies their payloads out.

@@ -3,11 +3,12 @@
 //! `fetcher.rs` runs the rounds. `plan.rs` chooses the copies, `schedule.rs` orders their reads, and `execution.rs`
 //! performs them, cut up by `parts.rs` and spread by `stripes.rs`. `hedge.rs` decides when to read a second copy, and
 //! `records.rs` finds a new read key after a failure. `source.rs` lets the data nodes serve a client that has no keys.
-//! `reports.rs` tells them about reads that have used much of their time.
+//! `reports.rs` tells them about reads that have used much of their time. `mapped.rs` copies from a node on this host.
 
 pub(crate) mod execution;
 mod fetcher;
 pub(crate) mod hedge;
+mod mapped;
 mod parts;
 pub(crate) mod plan;
 pub(crate) mod records;

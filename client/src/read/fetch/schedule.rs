@@ -85,7 +85,7 @@ impl Schedule {
         Self { runs, paths, cursor, reads: 0 }
     }
 
-    /// Notes that `node` is read over `rails` links.
+    /// Notes that `node` is read over `rails` links, or by as many threads on its host.
     pub(crate) fn widen(&mut self, node: NodeId, rails: usize) {
         for path in self.paths.iter_mut().filter(|path| rails > 1 && self.runs[path.waiting.start].node == node) {
             path.width = path.width.max(u32::try_from(rails).unwrap_or(READS_MAX));

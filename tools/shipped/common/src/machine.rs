@@ -53,6 +53,8 @@ pub struct Memory {
     pub total_bytes: u64,
     /// Free or reclaimable memory.
     pub available_bytes: u64,
+    /// What would be available if all shared memory were freed.
+    pub available_without_shared_bytes: u64,
 }
 
 impl Memory {
@@ -67,9 +69,11 @@ impl Memory {
         let read = |path: &Path| fs::read_to_string(path).ok();
         let meminfo = read(&root.join("proc/meminfo"))?;
         let bytes_of = |name| Some(1_024 * field(&meminfo, name)?);
+        let available_bytes = bytes_of("MemAvailable:").unwrap_or(u64::MAX);
         let mut memory = Self {
             total_bytes: bytes_of("MemTotal:")?,
-            available_bytes: bytes_of("MemAvailable:").unwrap_or(u64::MAX),
+            available_bytes,
+            available_without_shared_bytes: available_bytes.saturating_add(bytes_of("Shmem:").unwrap_or(0)),
         };
         let groups = read(&root.join("proc/self/cgroup")).unwrap_or_default();
         for (folder, version) in groups.lines().filter_map(CgroupVersion::of).flat_map(|(version, path)| {
@@ -78,23 +82,32 @@ impl Memory {
             let top = root.join(version.mount());
             path.ancestors().map(|path| (top.join(path), version)).collect::<Vec<_>>()
         }) {
-            let (limits, used, reclaimable) = version.names();
+            let (limits, used, [reclaimable, shared]) = version.names();
             let number = |file: &str| read(&folder.join(file))?.trim().parse::<u64>().ok();
             // An unlimited cgroup reports "max" or a huge number.
             let Some(limit) = limits.iter().copied().filter_map(number).min() else { continue };
-            let cached = read(&folder.join("memory.stat")).and_then(|text| field(&text, reclaimable));
-            let used = number(used).unwrap_or(0).saturating_sub(cached.unwrap_or(0));
+            let stat = read(&folder.join("memory.stat")).unwrap_or_default();
+            let used = number(used).unwrap_or(0).saturating_sub(field(&stat, reclaimable).unwrap_or(0));
+            let left_without_shared = limit.saturating_sub(used.saturating_sub(field(&stat, shared).unwrap_or(0)));
+            memory.available_without_shared_bytes = memory.available_without_shared_bytes.min(left_without_shared);
             memory.total_bytes = memory.total_bytes.min(limit);
             memory.available_bytes = memory.available_bytes.min(limit.saturating_sub(used));
         }
         memory.available_bytes = memory.available_bytes.min(memory.total_bytes);
+        memory.available_without_shared_bytes = memory.available_without_shared_bytes.min(memory.total_bytes);
         Some(memory)
+    }
+
+    /// Whether regions of `region_bytes` in total would fit, but for shared memory that other processes keep.
+    #[must_use]
+    pub fn is_held_by_others(self, region_bytes: u64) -> bool {
+        self.available_bytes < region_bytes && region_bytes <= self.available_without_shared_bytes
     }
 
     /// Returns a warning if regions of `region_bytes` in total exceed the available memory.
     #[must_use]
     pub fn shortage_warning(self, region_bytes: u64) -> Option<String> {
-        let Self { total_bytes, available_bytes } = self;
+        let Self { total_bytes, available_bytes, .. } = self;
         if region_bytes <= available_bytes {
             return None;
         }
@@ -137,12 +150,12 @@ impl CgroupVersion {
         }
     }
 
-    /// The limit files, the usage file, and the `memory.stat` field for reclaimable memory.
-    const fn names(self) -> (&'static [&'static str], &'static str, &'static str) {
+    /// The limit files, the usage file, and the `memory.stat` fields for reclaimable and for shared memory.
+    const fn names(self) -> (&'static [&'static str], &'static str, [&'static str; 2]) {
         match self {
-            Self::One => (&["memory.limit_in_bytes"], "memory.usage_in_bytes", "total_inactive_file"),
+            Self::One => (&["memory.limit_in_bytes"], "memory.usage_in_bytes", ["total_inactive_file", "total_shmem"]),
             // Above `memory.high`, the kernel throttles a process until it all but stands still.
-            Self::Two => (&["memory.max", "memory.high"], "memory.current", "inactive_file"),
+            Self::Two => (&["memory.max", "memory.high"], "memory.current", ["inactive_file", "shmem"]),
         }
     }
 }
@@ -190,7 +203,11 @@ mod tests {
 
     #[test]
     fn cgroup_limits_cap_the_memory() {
-        let of = |total: u64, available: u64| Memory { total_bytes: total * GIB, available_bytes: available * GIB };
+        let of = |total: u64, available: u64| Memory {
+            total_bytes: total * GIB,
+            available_bytes: available * GIB,
+            available_without_shared_bytes: available * GIB,
+        };
         assert_eq!(found(&[]), of(24, 20));
         let (gib8, gib5) = ((8 * GIB).to_string(), (5 * GIB).to_string());
         let stat = format!("anon 1\ninactive_file {GIB}\n");
@@ -224,8 +241,21 @@ mod tests {
     }
 
     #[test]
+    fn the_shared_memory_of_a_cgroup_explains_a_shortage_only_up_to_its_size() {
+        let (limit, used, stat) = ((8 * GIB).to_string(), (7 * GIB).to_string(), format!("shmem {}\n", 5 * GIB));
+        let memory = found(&[
+            ("proc/self/cgroup", "0::/pod\n"),
+            ("sys/fs/cgroup/pod/memory.max", &limit),
+            ("sys/fs/cgroup/pod/memory.current", &used),
+            ("sys/fs/cgroup/pod/memory.stat", &stat),
+        ]);
+        assert_eq!([1, 2, 6, 7].map(|gib| memory.is_held_by_others(gib * GIB)), [false, true, true, false]);
+    }
+
+    #[test]
     fn oversized_regions_get_a_warning() {
-        let memory = Memory { total_bytes: 23 * GIB, available_bytes: 20 * GIB };
+        let memory =
+            Memory { total_bytes: 23 * GIB, available_bytes: 20 * GIB, available_without_shared_bytes: 20 * GIB };
         assert_eq!(memory.shortage_warning(20 * GIB), None);
         let now = memory.shortage_warning(22 * GIB).unwrap();
         assert!(now.contains("of 22.0 GiB in all cannot now") && now.contains("20.0 GiB of 23.0 GiB"), "{now}");

@@ -3,6 +3,7 @@
 pub mod args;
 pub mod config;
 pub mod descriptors;
+mod held_memory;
 pub mod host_check;
 pub mod http;
 pub mod http_limits;

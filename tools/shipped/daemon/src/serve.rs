@@ -6,7 +6,7 @@ use crate::{
     config::{
         DRAIN_TIMEOUT, DataNodeFile, EncryptionSection, MetaFile, NodeSection, Overrides, TlsMode, TlsSection, load, ms,
     },
-    descriptors, host_check,
+    descriptors, held_memory, host_check,
     http::{AdminPort, META, Probe},
     local::{die_with_parent, is_local, origin_folder_of},
     logs, machine,
@@ -224,6 +224,12 @@ pub async fn datanode(args: &DaemonArgs, log_format: Option<LogFormat>) -> Resul
     logs::start(Some(node), logs::DAEMON, log_format)?;
     log_tls_mode(&trust);
     let region_bytes = config.region_bytes.iter().copied().fold(0, u64::saturating_add);
+    if config.populate {
+        tokio::select! {
+            () = shutdown.wait() => return Ok(()),
+            () = held_memory::wait_for(region_bytes, Memory::here) => {}
+        }
+    }
     if let Some(why) = Memory::here().and_then(|memory| memory.shortage_warning(region_bytes)) {
         warn!("{why} (memory.region_bytes)");
     }

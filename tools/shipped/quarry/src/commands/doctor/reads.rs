@@ -94,7 +94,7 @@ fn of_local_paths(probes: &[LocalPathProbe]) -> Vec<Finding> {
     let describe = |(outcome, nodes): (&Result<(), String>, Vec<String>)| {
         let nodes = format!("data node{} {}", if nodes.len() == 1 { "" } else { "s" }, nodes.join(", "));
         match outcome {
-            Ok(()) => Finding::ok(CHECK, format!("in use: large transfers with {nodes} go through pipes")),
+            Ok(()) => Finding::ok(CHECK, format!("in use: large transfers with {nodes} go through shared memory")),
             Err(why) => {
                 Finding::ok(CHECK, format!("not in use: transfers with {nodes} take the fabric, because {why}"))
             }

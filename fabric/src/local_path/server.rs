@@ -1,12 +1,15 @@
-//! Serves the registered memory of a process's endpoints to invited clients on its host. Each channel has a thread.
+//! Serves the registered memory of a process's endpoints to invited clients on its host.
+//!
+//! Each client has a thread that waits for its requests, and gets further ones while all of them are copying.
 
 use super::{
-    channel::{Channel, PIPE_BYTES, Role},
-    handshake::{CHANNELS, Half, Invitation, Verdict, send_channels},
+    channel::{self, Channel},
+    handshake::{Half, Invitation, Verdict},
+    messages::{Action, MESSAGE_BYTES_MAX, Outcome, Reply, Request},
     users::{self, UserGroup},
     windows::Windows,
 };
-use crate::{Endpoint, FabricAddress, backend::raw::Direction};
+use crate::{Endpoint, FabricAddress};
 use parking_lot::Mutex;
 use std::{
     collections::{HashMap, VecDeque},
@@ -14,7 +17,7 @@ use std::{
     fs::{self, Permissions},
     io::{self, ErrorKind},
     os::{
-        fd::AsFd as _,
+        fd::{AsFd as _, OwnedFd},
         linux::net::SocketAddrExt as _,
         unix::{
             ffi::OsStrExt as _,
@@ -23,19 +26,18 @@ use std::{
         },
     },
     path::Path,
-    sync::{Arc, Weak},
+    sync::{Arc, LazyLock, Weak},
     thread,
     time::Duration,
 };
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{UnixListener, UnixStream},
-    sync::Semaphore,
     time::{Instant, sleep, timeout},
 };
 
-/// The clients' pipes take at most half of what Linux allows one user by default.
-const CLIENTS_MAX: usize = (32 << 20) / (CHANNELS * PIPE_BYTES);
+/// The most threads that copy for one client.
+const THREADS_MAX: usize = 16;
 /// How long an invitation is valid, and how long a handshake may take.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
 const INVITATIONS_MAX: usize = 256;
@@ -43,20 +45,18 @@ const INVITATIONS_MAX: usize = 256;
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// The server of the local path.
-pub struct PipeServer {
+pub struct LocalPathServer {
     listener: net::UnixListener,
     socket: Vec<u8>,
     group: Option<UserGroup>,
     /// The halves of each secret, and when it was issued. The oldest comes first.
     invitations: Mutex<VecDeque<((Half, Half), Instant)>>,
     endpoints: Arc<Endpoints>,
-    /// Has a permit for each further client.
-    room: Arc<Semaphore>,
 }
 
 type Endpoints = Mutex<HashMap<FabricAddress, Weak<Windows>>>;
 
-impl PipeServer {
+impl LocalPathServer {
     /// Listens on an abstract `name`, which only processes in this network namespace can reach.
     ///
     /// # Errors
@@ -86,16 +86,7 @@ impl PipeServer {
 
     fn new(listener: net::UnixListener, socket: Vec<u8>, group: Option<UserGroup>) -> io::Result<Self> {
         listener.set_nonblocking(true)?;
-        let room = Arc::new(Semaphore::new(CLIENTS_MAX));
-        Ok(Self { listener, socket, group, invitations: Mutex::default(), endpoints: Arc::default(), room })
-    }
-
-    /// Tests whether this process can serve the local path.
-    ///
-    /// # Errors
-    /// If it gets no large pipe, or may not call `vmsplice`.
-    pub fn check_host() -> io::Result<()> {
-        Channel::open()?.0.check_permitted()
+        Ok(Self { listener, socket, group, invitations: Mutex::default(), endpoints: Arc::default() })
     }
 
     /// Serves the registrations of `endpoint`, until it is closed.
@@ -145,28 +136,14 @@ impl PipeServer {
         if !users::is_trusted(stream.as_fd(), self.group)? {
             return stream.write_u8(Verdict::OtherUser as u8).await;
         }
-        let open =
-            |permit| Some((Arc::new(permit), (0..CHANNELS).map(|_| Channel::open().ok()).collect::<Option<_>>()?));
-        let Some((permit, channels)): Option<(_, Vec<_>)> =
-            Arc::clone(&self.room).try_acquire_owned().ok().and_then(open)
-        else {
-            return stream.write_u8(Verdict::Full as u8).await;
-        };
         stream.write_u8(Verdict::Welcome as u8).await?;
         let mut token = Half::default();
         stream.read_exact(&mut token).await?;
-        send_channels(&stream, &self.redeem(token).ok_or(ErrorKind::PermissionDenied)?, &channels)?;
-        for (channel, _) in channels {
-            let held = (Arc::clone(&self.endpoints), Arc::clone(&permit));
-            thread::Builder::new().name("quarry-pipe".to_owned()).spawn(move || {
-                let (endpoints, _permit) = held;
-                let channel = Arc::new(channel);
-                let Err(error) = serve(&channel, &endpoints);
-                channel.end();
-                tracing::debug!(%error, "a channel of the local path ended");
-            })?;
-        }
-        Ok(())
+        let proof = self.redeem(token).ok_or(ErrorKind::PermissionDenied)?;
+        let (channel, theirs) = Channel::open()?;
+        let threads = Mutex::new(Threads { started: 1, busy: 0 });
+        Arc::new(Guest { channel: Arc::new(channel), endpoints: Arc::clone(&self.endpoints), threads }).spawn()?;
+        channel::send(stream.as_fd(), &proof, &[theirs.as_fd()])
     }
 
     /// Uses up the invitation of `token`, and returns the other half of its secret.
@@ -178,25 +155,74 @@ impl PipeServer {
     }
 }
 
-impl fmt::Debug for PipeServer {
+impl fmt::Debug for LocalPathServer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PipeServer").field("listener", &self.listener).finish_non_exhaustive()
+        f.debug_struct("LocalPathServer").field("listener", &self.listener).finish_non_exhaustive()
     }
 }
 
-/// Runs the transfers of one channel until one fails. Blocks.
-fn serve(channel: &Arc<Channel>, endpoints: &Endpoints) -> io::Result<!> {
-    loop {
-        let request = channel.next_request()?;
-        let windows = endpoints.lock().get(&request.endpoint).and_then(Weak::upgrade);
-        windows.ok_or(ErrorKind::AddrNotAvailable)?.admit(channel, &request)?;
-        match request.direction {
-            // The transfer stays current until the next request, because its last pages may still be in the pipe.
-            Direction::Read => channel.pump(Role::Lend)?,
-            Direction::Write => {
-                channel.pump(Role::Take)?;
-                channel.finish()?;
-                channel.acknowledge()?;
+/// An admitted client.
+struct Guest {
+    channel: Arc<Channel>,
+    endpoints: Arc<Endpoints>,
+    threads: Mutex<Threads>,
+}
+
+struct Threads {
+    started: usize,
+    busy: usize,
+}
+
+impl Guest {
+    fn spawn(self: Arc<Self>) -> io::Result<()> {
+        let serve = move || {
+            let Err(error) = self.serve();
+            self.channel.end();
+            tracing::debug!(%error, "a channel of the local path ended");
+        };
+        thread::Builder::new().name("quarry-local".to_owned()).spawn(serve).map(drop)
+    }
+
+    /// Answers requests until the channel ends. Blocks.
+    fn serve(self: &Arc<Self>) -> io::Result<!> {
+        let mut buffer = [0; MESSAGE_BYTES_MAX];
+        loop {
+            let (message, files) = self.channel.receive(&mut buffer)?;
+            let request = Request::decode(message).ok_or(ErrorKind::ConnectionAborted)?;
+            self.begin_request();
+            let result = self.execute(&request, &files);
+            self.threads.lock().busy -= 1;
+            let (outcome, file) = result.unwrap_or_else(|error| {
+                tracing::debug!(%error, "a request of the local path was refused");
+                (Outcome::Refused, None)
+            });
+            let file = file.as_ref().map(OwnedFd::as_fd);
+            self.channel.send(&Reply { id: request.id, outcome }.encode(), file.as_slice())?;
+        }
+    }
+
+    /// Counts this thread as busy, and starts another if none is left to take the next request.
+    fn begin_request(self: &Arc<Self>) {
+        static CORES: LazyLock<usize> = LazyLock::new(|| thread::available_parallelism().map_or(1, usize::from));
+        let mut threads = self.threads.lock();
+        threads.busy += 1;
+        let is_needed = threads.busy == threads.started && threads.started < THREADS_MAX.min(*CORES);
+        if is_needed && Arc::clone(self).spawn().is_ok() {
+            threads.started += 1;
+        }
+    }
+
+    fn execute(&self, request: &Request, files: &[OwnedFd]) -> io::Result<(Outcome, Option<OwnedFd>)> {
+        let windows = self.endpoints.lock().get(&request.endpoint).and_then(Weak::upgrade);
+        let windows = windows.ok_or(ErrorKind::AddrNotAvailable)?;
+        match &request.action {
+            Action::Map => {
+                let (place, file) = windows.share(&self.channel, request.key)?;
+                Ok((Outcome::Mapped(place), Some(file)))
+            }
+            Action::Write { address, sources } => {
+                windows.admit_write(request.key, *address, files, sources)?.run(&self.channel)?;
+                Ok((Outcome::Written, None))
             }
         }
     }
