@@ -142,6 +142,21 @@ pub(crate) fn filled<'a>(buffers: impl IntoIterator<Item = &'a mut [u8]>, fill: 
     Sum { bytes: end as u64, crc: narrow(sum.finalize()) }
 }
 
+/// The sum of `bytes` that pass through a buffer in the L1 cache. `relay` fills each piece, and gets its offset.
+pub(crate) fn relayed(bytes: usize, mut relay: impl FnMut(usize, &mut [u8])) -> Sum {
+    #[repr(align(64))]
+    struct Aligned([u8; PIECE_BYTES]);
+
+    let mut buffer = Aligned([0; PIECE_BYTES]);
+    let mut sum = Digest::new(CrcAlgorithm::Crc32Iscsi);
+    for offset in (0..bytes).step_by(PIECE_BYTES) {
+        let piece = &mut buffer.0[..PIECE_BYTES.min(bytes - offset)];
+        relay(offset, piece);
+        sum.update(piece);
+    }
+    Sum { bytes: bytes as u64, crc: narrow(sum.finalize()) }
+}
+
 fn narrow(sum: u64) -> u32 {
     u32::try_from(sum).expect("a CRC-32 has 32 bits")
 }

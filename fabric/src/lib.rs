@@ -71,11 +71,13 @@ pub use memory::{
     pieces::{PIECES_MAX, Pieces},
     pool::{Pool, SPAN_ALIGN, SoleSpan, Span},
     registration::{Access, LocalSpan, PoolRegistration, Registration, RemoteSpan},
+    targets::{TargetWriter, Targets},
 };
 pub use metrics::describe_metrics;
 pub use process::{
     child::without_our_descriptors,
     heap::{keep_freed_memory, release_freed_memory},
+    helpers::{Helper, with_helpers},
     signals::reclaim_signals,
 };
 pub use routes::shared_route_warning;

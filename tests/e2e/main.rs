@@ -40,4 +40,5 @@ mod trust;
 mod validation;
 mod values;
 mod versions;
+mod weights;
 mod whole_blocks;

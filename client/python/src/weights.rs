@@ -11,7 +11,7 @@ use crate::{
 use futures::FutureExt as _;
 use parking_lot::Mutex;
 use pyo3::prelude::*;
-use quarry_client::weights::{self, Attempt, Rewind, ServerInfo, Slice, VersionId, VersionInfo, WeightsError};
+use quarry_client::weights::{self, Attempt, Part, Rewind, ServerInfo, Slice, VersionId, VersionInfo, WeightsError};
 use serde::de::DeserializeOwned;
 use std::sync::Arc;
 
@@ -116,6 +116,8 @@ impl Plan {
     }
 }
 
+type PartFields = (usize, Vec<(usize, usize)>);
+
 /// A held version, until it is released.
 #[pyclass(frozen, module = "quarry_store._native")]
 pub(crate) struct Hold(ProcessLocal<Mutex<Option<Arc<weights::HeldVersion>>>>);
@@ -139,6 +141,14 @@ impl Hold {
     /// The name, type and shape of each tensor.
     fn tensors(&self) -> PyResult<Vec<(String, String, Vec<usize>)>> {
         Ok(self.held()?.tensors().iter().cloned().map(|it| (it.name, it.dtype, it.shape)).collect())
+    }
+
+    /// Batches of parts of the slices. A part is the index of its slice, and its ends in each dimension of the tensor.
+    fn batches(&self, py: Python<'_>, slices: &str, bytes_max: usize) -> PyResult<Vec<Vec<PartFields>>> {
+        let held = self.held()?;
+        let cut = || Ok::<_, Exception>(held.batches(&parse::<Vec<Slice>>(slices)?, bytes_max)?);
+        let fields = |part: Part| (part.place, part.slice.ranges().map(|range| (range.start, range.end)).collect());
+        Ok(py.detach(cut)?.into_iter().map(|batch| batch.into_iter().map(fields).collect()).collect())
     }
 
     fn read_into(&self, slices: &str, buffers: Vec<Bound<'_, PyAny>>) -> PyResult<Call> {

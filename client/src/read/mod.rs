@@ -5,12 +5,13 @@
 //! runs next, and when a get ends.
 //!
 //! All gets use one loop, and differ only in the source and the destination of the payload.
-//! That loop is in `reader`.
+//! That loop is in `reader`. `local_copy` is a shortcut beside it, for weights on this host.
 
 mod check;
 mod damage;
 mod fetch;
 mod journal;
+pub(crate) mod local_copy;
 mod page_traffic;
 mod payload_target;
 mod pending;

@@ -99,7 +99,7 @@ pub(crate) struct Reader {
     session: Arc<Session>,
     cache: Arc<Mutex<Cache>>,
     resolves: ResolveBatcher,
-    fetcher: Fetcher,
+    pub(super) fetcher: Fetcher,
     records: RecordLookups,
     journal: JournalReader,
     pub(crate) staged: Arc<StagedReader>,
@@ -337,7 +337,7 @@ impl Reader {
     }
 
     /// Locates the gets that have a leased descriptor.
-    fn apply_cache(&self, namespace: NamespaceId, gets: &mut [PendingGet]) {
+    pub(super) fn apply_cache(&self, namespace: NamespaceId, gets: &mut [PendingGet]) {
         let revocations = self.session.control.view().read().revocation_epoch();
         let cache = self.cache.lock();
         let now = self.session.options.clock.boot();
@@ -374,7 +374,7 @@ impl Reader {
     }
 
     /// Resolves all unresolved gets in one batch.
-    async fn resolve_pending(
+    pub(super) async fn resolve_pending(
         &self,
         namespace: NamespaceId,
         gets: &mut [PendingGet],

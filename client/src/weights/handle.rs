@@ -7,14 +7,12 @@ use super::{
     keys::Keys,
     model::Model,
     readers::Reporter,
+    window::SpareWindows,
 };
 use crate::{boxed, client::Client, namespace::Namespace, objects::ObjectError, session::control::DIRECTORY};
 use quarry_proto::{rpc, v1};
 use quarry_wire::grant::Class;
-use std::{
-    sync::{Arc, OnceLock},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
 
 /// A wait for readers asks again after a tenth of its time so far, within these bounds.
@@ -51,7 +49,7 @@ impl Client {
         let name = model.trim_end_matches('/').to_owned();
         let keys = Keys::new(&name)?;
         let namespace = self.namespace_of_weights(namespace).await?;
-        Ok(Weights { model: Arc::new(Model { namespace, name, keys, window: OnceLock::new() }) })
+        Ok(Weights { model: Arc::new(Model { namespace, name, keys, windows: SpareWindows::default() }) })
     }
 
     /// The names of the models in a namespace, sorted.

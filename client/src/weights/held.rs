@@ -3,11 +3,13 @@
 use super::{
     error::WeightsError,
     head::{VersionId, VersionInfo},
+    index::PackIndex,
     layout::Layout,
     model::Model,
+    parts::Part,
+    read::present,
     readers::Entry,
     tensor::{Slice, Tensor},
-    transfer::present,
 };
 use crate::boxed;
 use quarry_proto::v1;
@@ -19,6 +21,7 @@ pub struct HeldVersion {
     model: Arc<Model>,
     info: VersionInfo,
     layout: Layout,
+    index: PackIndex,
     _hold: Entry,
 }
 
@@ -33,7 +36,8 @@ impl HeldVersion {
         for part in model.namespace.cached().get_many(&keys).await {
             manifest.extend_from_slice(&present(info.attempt(), part)?.bytes);
         }
-        Ok(Some(Self { model: Arc::clone(model), info, layout: Layout::decode(&manifest)?, _hold: hold }))
+        let layout = Layout::decode(&manifest)?;
+        Ok(Some(Self { model: Arc::clone(model), info, index: PackIndex::new(&layout), layout, _hold: hold }))
     }
 
     /// Which version it is.
@@ -48,14 +52,27 @@ impl HeldVersion {
         self.layout.tensors()
     }
 
-    /// Fills each memory with the elements of its slice, in C order. It reads only the packs that the slices overlap, and
-    /// copies only verified bytes. The client's timeout limits each batch of about 8 MiB.
+    /// Cuts `slices` into batches of parts, for a reader that passes them through a small buffer with one
+    /// [`read_into`](Self::read_into) for each batch. No two batches need the same pack, so each byte is read once. A
+    /// batch has at most `bytes_max`, unless it needs only one pack.
     ///
     /// # Errors
-    /// [`WeightsError::Invalid`] before any memory is written. After [`WeightsError::Lost`] or a failed get, some
-    /// elements are of this version and the others are unchanged.
+    /// [`WeightsError::Invalid`] if a slice is not of this version's tensors.
+    pub fn batches(&self, slices: &[Slice], bytes_max: usize) -> Result<Vec<Vec<Part>>, WeightsError> {
+        self.layout.parts(slices, bytes_max)
+    }
+
+    /// Fills each memory with the elements of its slice, in C order. It reads only the packs that the slices overlap, and
+    /// verifies each. The client's threads share the copies, and its timeout limits each batch of about 8 MiB.
+    ///
+    /// Calls may run side by side; [`batches`](Self::batches) divides slices among them. No memory is written after the
+    /// future is dropped.
+    ///
+    /// # Errors
+    /// [`WeightsError::Invalid`] before any memory is written. After [`WeightsError::Lost`], a failed get or a
+    /// cancellation, the contents of the memory are **undefined**.
     pub async fn read_into(&self, targets: &mut [(Slice, impl AsMut<[u8]>)]) -> Result<(), WeightsError> {
-        let mut targets = Vec::from_iter(targets.iter_mut().map(|(slice, memory)| (&*slice, memory.as_mut())));
-        Box::pin(self.model.read_packs(self.info.attempt(), &self.layout, &mut targets)).await
+        let targets = Vec::from_iter(targets.iter_mut().map(|(slice, memory)| (&*slice, memory.as_mut())));
+        Box::pin(self.model.read_packs(self.info.attempt(), &self.layout, &self.index, targets)).await
     }
 }

@@ -21,7 +21,7 @@ const CUTS: usize = 8;
 const CELL_BYTES_MIN: usize = 2 << 10;
 /// The limit of a pack grows with the model, from the first size to the second.
 const PACK_BYTES_MIN: usize = 1 << 20;
-pub(super) const PACK_BYTES_MAX: usize = 32 << 20;
+const PACK_BYTES_MAX: usize = 32 << 20;
 /// Between those sizes, a model has about this many full packs.
 const PACKS: usize = 4096;
 

@@ -24,32 +24,41 @@
 //!
 //! | module | responsibility |
 //! | --- | --- |
-//! | `tensor`, `region` | tensors, their slices, and copies between those |
-//! | `layout`, `packs` | the manifest, and the packs that follow from it |
+//! | `tensor`, `region` | tensors, their slices, and the rows that two of those share |
+//! | `layout`, `packs`, `index` | the manifest, the packs that follow from it, and an index of those |
 //! | `head`, `keys` | the versions of a model, how a trainer changes them, and their keys |
 //! | `model` | the calls about one model's head |
 //! | `handle`, `publish`, `collect` | [`Weights`], with the steps of a trainer and the deletion of retired versions |
-//! | `readers`, `held`, `transfer` | holds and reports, reading a version, and moving its packs |
+//! | `readers`, `held`, `parts` | holds and reports, a version that a reader holds, and how to read it in several calls |
+//! | `read`, `write` | the *transfers*, which move packs between the caller's slices and the cluster |
+//! | `slices`, `window`, `threads` | what both transfers use: the places of tiles, registered memory, and parallel copies |
 
 mod collect;
 mod error;
 mod handle;
 mod head;
 mod held;
+mod index;
 mod keys;
 mod layout;
 mod model;
 mod packs;
+mod parts;
 mod publish;
+mod read;
 mod readers;
 mod region;
+mod slices;
 mod tensor;
-mod transfer;
+mod threads;
+mod window;
+mod write;
 
 pub use error::WeightsError;
 pub use handle::{ServerInfo, Weights};
 pub use head::{Attempt, Rewind, VersionId, VersionInfo};
 pub use held::HeldVersion;
 pub use layout::Layout;
+pub use parts::Part;
 pub use readers::Reporter;
 pub use tensor::{Slice, Tensor};

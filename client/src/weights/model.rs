@@ -4,10 +4,11 @@ use super::{
     error::WeightsError,
     head::{Head, Trainer, VersionId, VersionInfo},
     keys::Keys,
+    window::SpareWindows,
 };
 use crate::{
     boxed,
-    endpoints::buffers::Buffers,
+    copiers::Copiers,
     namespace::Namespace,
     session::{Session, control::DIRECTORY},
     types::Availability,
@@ -15,7 +16,7 @@ use crate::{
 use bytes::Bytes;
 use quarry_proto::{rpc, v1};
 use quarry_wire::{grant::Class, key::Key, units::millis};
-use std::{sync::OnceLock, time::Duration};
+use std::time::Duration;
 use tokio::time::Instant;
 
 /// One model in a namespace.
@@ -24,8 +25,7 @@ pub(super) struct Model {
     pub(super) namespace: Namespace,
     pub(super) name: String,
     pub(super) keys: Keys,
-    /// The registered memory through which packs move, from its first use on.
-    pub(super) window: OnceLock<Buffers>,
+    pub(super) windows: SpareWindows,
 }
 
 /// A head as it was read.
@@ -45,6 +45,10 @@ impl TryFrom<v1::Head> for Seen {
 impl Model {
     pub(super) fn session(&self) -> &Session {
         &self.namespace.shared().session
+    }
+
+    pub(super) fn copiers(&self) -> &Copiers {
+        &self.namespace.shared().endpoints.copiers
     }
 
     /// This client as the model's trainer. All its handles are the same one.

@@ -29,17 +29,27 @@ impl Pack {
     pub(super) fn bytes(&self) -> usize {
         self.tile_bytes() * self.tensors.len()
     }
+
+    /// The tensors whose tiles have any of its `bytes`.
+    pub(super) fn tensors_at(&self, bytes: &Range<usize>) -> Range<usize> {
+        let (first, tile_bytes) = (self.tensors.start, self.tile_bytes());
+        first + bytes.start / tile_bytes..first + bytes.end.div_ceil(tile_bytes)
+    }
 }
 
 impl Layout {
     /// The packs that `rank` writes, or those of all ranks.
     pub(super) fn packs(&self, rank: Option<usize>) -> Vec<Pack> {
+        (0..self.manifest.series.len()).flat_map(|number| self.packs_of_series(number, rank)).collect()
+    }
+
+    /// Like [`Self::packs`], for one series.
+    pub(super) fn packs_of_series(&self, number: usize, rank: Option<usize>) -> Vec<Pack> {
         let mut packs = Vec::new();
-        for (number, series) in self.manifest.series.iter().enumerate() {
-            let shards = series.shards.iter().enumerate();
-            for (shard, (_, region)) in shards.filter(|(_, (writer, _))| rank.is_none_or(|rank| rank == *writer)) {
-                self.add_packs(series, [number, shard], region, &mut packs);
-            }
+        let series = &self.manifest.series[number];
+        let shards = series.shards.iter().enumerate();
+        for (shard, (_, region)) in shards.filter(|(_, (writer, _))| rank.is_none_or(|rank| rank == *writer)) {
+            self.add_packs(series, [number, shard], region, &mut packs);
         }
         packs
     }
@@ -81,17 +91,20 @@ fn split(tile: Region, elements_max: usize) -> Vec<Region> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
     use crate::weights::{Slice, Tensor};
     use proptest::prelude::*;
 
     /// A transformer with these parameters in each layer, as FSDP divides it among `ranks`.
-    fn trained(layers: usize, parameters: &[(&str, &[usize])], ranks: usize) -> Layout {
+    pub(in crate::weights) fn trained(layers: usize, parameters: &[(&str, &[usize])], ranks: usize) -> Layout {
         let tensors = Vec::from_iter((0..layers).flat_map(|layer| {
             parameters.iter().map(move |(name, shape)| Tensor::new(format!("layers.{layer}.{name}"), "BF16", *shape))
         }));
         let slice = |tensor: &Tensor, rank: usize| {
+            if tensor.shape.is_empty() {
+                return Slice::whole(tensor.clone());
+            }
             let at = |rank: usize| (rank * tensor.shape[0].div_ceil(ranks)).min(tensor.shape[0]);
             Slice { region: Region::whole(&tensor.shape).with(0, at(rank)..at(rank + 1)), tensor: tensor.clone() }
         };

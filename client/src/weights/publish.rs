@@ -6,7 +6,7 @@ use super::{
     head::{Attempt, Head, Rewind, VersionId, VersionInfo},
     layout::Layout,
     tensor::Slice,
-    transfer::put,
+    write::put,
 };
 use crate::{boxed, error::PutError, types::PutItem};
 use bytes::Bytes;
@@ -43,7 +43,7 @@ impl Weights {
     }
 
     /// Writes the part of `rank`. `sources` are the slices that it gave for the layout, each with its elements in C order.
-    /// The client's timeout limits each batch of about 8 MiB.
+    /// The client's threads share the copies, and its timeout limits each batch of about 8 MiB.
     ///
     /// # Errors
     /// [`WeightsError::Invalid`] if the slices do not match; [`WeightsError::NoSpace`]; another failed put.

@@ -1,4 +1,4 @@
-//! Rectangular parts of a tensor, and the copy of one between two arrays. No I/O.
+//! Rectangular parts of a tensor, and the rows that two of them have in common. No I/O.
 
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
@@ -31,39 +31,89 @@ impl Region {
         if self.overlaps(other) { Some(Self(common().collect())) } else { None }
     }
 
+    pub(super) fn contains(&self, other: &Self) -> bool {
+        self.0.iter().zip(&other.0).all(|(outer, inner)| outer.0 <= inner.0 && inner.1 <= outer.1)
+    }
+
+    /// Its range in the first dimension. A scalar has one row.
+    pub(super) fn rows(&self) -> Range<usize> {
+        self.0.first().map_or(0..1, |(start, end)| *start..*end)
+    }
+
     /// This region with another range in one dimension.
     pub(super) fn with(&self, dimension: usize, range: Range<usize>) -> Self {
         let mut region = self.clone();
         region.0[dimension] = (range.start, range.end);
         region
     }
-
-    /// Copies this region from one array to another. Each is given with the region whose elements it has, in C order.
-    pub(super) fn copy(&self, element_bytes: usize, from: (&Self, &[u8]), to: (&Self, &mut [u8])) {
-        copy(&self.0, element_bytes, (&from.0.0, from.1), (&to.0.0, to.1));
-    }
 }
 
-type Ranges<'a> = &'a [(usize, usize)];
+/// The elements that a tile and a slice have in common, as *rows* that are contiguous in the memory of both.
+#[derive(Debug)]
+pub(super) struct Rows {
+    /// The offsets of the first row.
+    first: Offsets,
+    row_bytes: usize,
+    /// How the rows repeat, from the innermost dimension outwards: a count, and the distance of two neighbours.
+    repeats: Vec<(usize, Offsets)>,
+}
 
-fn copy(part: Ranges<'_>, element_bytes: usize, from: (Ranges<'_>, &[u8]), to: (Ranges<'_>, &mut [u8])) {
-    let Some((&(start, end), inner)) = part.split_first() else { return to.1.copy_from_slice(from.1) };
-    let row_bytes =
-        |outer: Ranges<'_>| outer[1..].iter().map(|(start, end)| end - start).product::<usize>() * element_bytes;
-    let (from_row, to_row) = (row_bytes(from.0), row_bytes(to.0));
-    let source = &from.1[(start - from.0[0].0) * from_row..(end - from.0[0].0) * from_row];
-    let target = &mut to.1[(start - to.0[0].0) * to_row..(end - to.0[0].0) * to_row];
-    if inner == &from.0[1..] && inner == &to.0[1..] {
-        return target.copy_from_slice(source);
+/// A number of bytes in the memory of the tile, and the corresponding one in that of the slice.
+#[derive(Clone, Copy, Debug)]
+struct Offsets {
+    tile: usize,
+    slice: usize,
+}
+
+impl Rows {
+    /// `None` if the regions do not overlap. The memory of each has its elements in C order.
+    pub(super) fn between(tile: &Region, slice: &Region, element_bytes: usize) -> Option<Self> {
+        let mut rows = Self { first: Offsets { tile: 0, slice: 0 }, row_bytes: element_bytes, repeats: Vec::new() };
+        let mut stride = Offsets { tile: element_bytes, slice: element_bytes };
+        for (tile, slice) in tile.0.iter().zip(&slice.0).rev() {
+            let common = tile.0.max(slice.0)..tile.1.min(slice.1);
+            if common.is_empty() {
+                return None;
+            }
+            rows.first.tile += (common.start - tile.0) * stride.tile;
+            rows.first.slice += (common.start - slice.0) * stride.slice;
+            if rows.row_bytes == stride.tile && rows.row_bytes == stride.slice {
+                rows.row_bytes *= common.len();
+            } else if common.len() > 1 {
+                rows.repeats.push((common.len(), stride));
+            }
+            stride = Offsets { tile: stride.tile * (tile.1 - tile.0), slice: stride.slice * (slice.1 - slice.0) };
+        }
+        Some(rows)
     }
-    let rows = source.chunks_exact(from_row).zip(target.chunks_exact_mut(to_row));
-    if let [(left, right)] = inner {
-        // Most tensors end here, with rows too short for a call each.
-        let within = |outer: Ranges<'_>| (left - outer[1].0) * element_bytes..(right - outer[1].0) * element_bytes;
-        let (read, written) = (within(from.0), within(to.0));
-        rows.for_each(|(source, target)| target[written.clone()].copy_from_slice(&source[read.clone()]));
-    } else {
-        rows.for_each(|(source, target)| copy(inner, element_bytes, (&from.0[1..], source), (&to.0[1..], target)));
+
+    /// Calls `copy` with the range of each row in a pack whose tile begins at `tile_start`, and with its offset in the
+    /// slice. The rows are clipped to the `bytes` of the pack, and the others cost no time.
+    pub(super) fn for_each(&self, tile_start: usize, bytes: &Range<usize>, copy: &mut impl FnMut(Range<usize>, usize)) {
+        self.visit(&self.repeats, Offsets { tile: tile_start + self.first.tile, ..self.first }, bytes, copy);
+    }
+
+    fn visit(
+        &self,
+        repeats: &[(usize, Offsets)],
+        first: Offsets,
+        bytes: &Range<usize>,
+        copy: &mut impl FnMut(Range<usize>, usize),
+    ) {
+        let Some((&(count, stride), inner)) = repeats.split_last() else {
+            let row = first.tile.max(bytes.start)..bytes.end.min(first.tile + self.row_bytes);
+            if !row.is_empty() {
+                let skipped = row.start - first.tile;
+                copy(row, first.slice + skipped);
+            }
+            return;
+        };
+        let start = bytes.start.saturating_sub(first.tile) / stride.tile;
+        let end = bytes.end.saturating_sub(first.tile).div_ceil(stride.tile).min(count);
+        for index in start..end {
+            let next = Offsets { tile: first.tile + index * stride.tile, slice: first.slice + index * stride.slice };
+            self.visit(inner, next, bytes, copy);
+        }
     }
 }
 
@@ -86,19 +136,38 @@ mod tests {
         region.0.iter().fold(vec![0], widen).into_iter().flat_map(|it| [u8::try_from(it).unwrap(), 255]).collect()
     }
 
+    #[test]
+    fn whole_rows_of_both_regions_are_one_copy() {
+        let rows = Rows::between(&Region(vec![(2, 4), (0, 6)]), &Region::whole(&[6, 6]), 2).unwrap();
+        let mut copies = Vec::new();
+        rows.for_each(100, &(0..1000), &mut |row, offset| copies.push((row, offset)));
+        assert_eq!(copies, [(100..124, 24)]);
+    }
+
     proptest! {
         #[test]
-        fn a_copy_writes_exactly_the_common_elements(ends in prop::collection::vec([0..3_usize, 3..7, 0..3, 3..7], 0..4)) {
-            let [from, to] = [0, 2].map(|at| Region(ends.iter().map(|it| (it[at], it[at + 1])).collect()));
-            if let Some(part) = from.intersection(&to) {
-                let mut target = vec![0; 2 * to.elements()];
-                part.copy(2, (&from, &numbered(&from)), (&to, &mut target));
-                let written = target.chunks(2).zip(numbered(&to).chunks(2)).filter(|(got, _)| *got != [0, 0]).map(|(got, own)| {
-                    assert_eq!(got, own);
-                    got.to_vec()
-                }).collect::<Vec<_>>();
-                prop_assert_eq!(written.concat(), numbered(&part));
+        fn copies_in_parts_of_any_size_write_exactly_the_common_elements(
+            ends in prop::collection::vec([0..4_usize, 4..7, 0..4, 3..7], 0..4),
+            part_bytes in 1..100_usize,
+        ) {
+            let [tile, slice] = [0, 2].map(|at| Region(ends.iter().map(|it| (it[at], it[at + 1])).collect()));
+            let pack = [vec![7; 5], numbered(&tile), vec![7; 5]].concat();
+            let mut target = vec![0; 2 * slice.elements()];
+            let rows = Rows::between(&tile, &slice, 2);
+            prop_assert_eq!(rows.is_some(), tile.overlaps(&slice));
+            for (rows, start) in rows.iter().flat_map(|rows| (0..pack.len()).step_by(part_bytes).map(move |it| (rows, it))) {
+                rows.for_each(5, &(start..start + part_bytes), &mut |row, offset| {
+                    assert!(start <= row.start && row.end <= start + part_bytes);
+                    target[offset..offset + row.len()].copy_from_slice(&pack[row]);
+                });
             }
+            let mut expected = numbered(&slice);
+            for element in expected.chunks_mut(2) {
+                if !numbered(&tile).chunks(2).any(|it| *it == *element) {
+                    element.fill(0);
+                }
+            }
+            prop_assert_eq!(target, expected);
         }
     }
 }

@@ -100,6 +100,11 @@ impl Slice {
         &self.tensor
     }
 
+    /// Its indexes in each dimension of the tensor.
+    pub fn ranges(&self) -> impl Iterator<Item = Range<usize>> {
+        self.region.0.iter().map(|(start, end)| *start..*end)
+    }
+
     /// Checks that it lies in its tensor, and returns its size.
     pub(super) fn bytes(&self) -> Result<usize, WeightsError> {
         let Self { tensor: tensor @ Tensor { name, shape, .. }, region } = self;

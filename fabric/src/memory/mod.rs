@@ -4,6 +4,7 @@
 //! - `shared` lets other processes of this host read it.
 //! - `registration` makes it accessible to operations, within the limit that `locked` checks.
 //! - `pool` divides it into buffers, and `pieces` lists the buffers of one operation.
+//! - `targets` lets several threads fill a caller's own memory.
 
 pub(crate) mod copy;
 mod file;
@@ -13,5 +14,6 @@ pub(crate) mod pieces;
 pub(crate) mod pool;
 pub(crate) mod registration;
 pub(crate) mod shared;
+pub(crate) mod targets;
 
 pub use mapping::{Memory, inherit_memory_on_fork};

@@ -1,0 +1,152 @@
+//! The registered memory through which packs cross the fabric, and the *batches* in which they do.
+//!
+//! Each batch is one call with the client's timeout, in a task that owns only memory of the window. Each transfer has a
+//! window of its own, so none waits for another.
+
+use super::{error::WeightsError, packs::Pack};
+use crate::{
+    endpoints::buffers::{Buffer, Buffers},
+    error::CallError,
+    shared::Shared,
+};
+use parking_lot::Mutex;
+use quarry_fabric::{FabricError, Pool};
+use std::{collections::VecDeque, iter::from_fn, sync::Arc};
+use tokio::task::{JoinError, JoinSet};
+
+/// A batch ends once it has this many bytes, or this many packs.
+const BATCH_BYTES: usize = 8 << 20;
+const BATCH_PACKS: usize = 1024;
+/// The batches that a transfer has in flight: two for each thread, within these bounds.
+const BATCHES_MIN: usize = 4;
+const BATCHES_MAX: usize = 16;
+/// Only the pages that batches use take memory.
+const WINDOW_BYTES_MAX: usize = 256 << 20;
+/// A model keeps the windows of ended transfers up to this size, because new memory is slow to touch and to register.
+const SPARE_BYTES_MAX: usize = 2 * WINDOW_BYTES_MAX;
+
+/// The windows of one model that no transfer uses.
+#[derive(Default, Debug)]
+pub(super) struct SpareWindows(Mutex<Vec<Buffers>>);
+
+/// The batches of one transfer that have not begun, and the memory for them.
+pub(super) struct Window {
+    memory: Buffers,
+    waiting: VecDeque<Vec<Pack>>,
+    batches_max: usize,
+}
+
+/// The packs of a batch, each with a buffer of its size.
+pub(super) type Batch = Vec<(Pack, Buffer)>;
+
+impl SpareWindows {
+    /// A window for `packs`, which are at least one.
+    pub(super) fn open(&self, shared: &Shared, packs: Vec<Pack>) -> Result<Window, FabricError> {
+        let batches_max = (2 * shared.endpoints.copiers.threads()).clamp(BATCHES_MIN, BATCHES_MAX);
+        let in_flight = batches_max * (BATCH_BYTES + packs.iter().map(Pack::bytes).max().unwrap_or(0));
+        let needed = in_flight.min(WINDOW_BYTES_MAX).min(bytes(&packs).next_power_of_two());
+        let memory = match self.take(needed) {
+            Some(memory) => memory,
+            None => Buffers::new(&shared.endpoints, allocate(shared, needed)?),
+        };
+        let mut packs = packs.into_iter();
+        let waiting = from_fn(|| next_batch(&mut packs, BATCH_BYTES)).collect();
+        Ok(Window { memory, waiting, batches_max })
+    }
+
+    fn take(&self, bytes: usize) -> Option<Buffers> {
+        let mut spare = self.0.lock();
+        let place = spare.iter().rposition(|memory| memory.capacity() >= bytes)?;
+        Some(spare.remove(place))
+    }
+
+    /// Keeps the window of a transfer that has succeeded. After any other end, operations may still hold its memory.
+    pub(super) fn keep(&self, window: Window) {
+        let mut spare = self.0.lock();
+        spare.push(window.memory);
+        while spare.iter().map(Buffers::capacity).sum::<usize>() > SPARE_BYTES_MAX {
+            spare.remove(0);
+        }
+    }
+}
+
+impl Window {
+    /// The batches that one round of copies takes at most. The others keep the fabric busy meanwhile.
+    pub(super) const fn round_batches(&self) -> usize {
+        self.batches_max / 2
+    }
+
+    /// The next batch, unless there is none or one of the `begun` batches must end first.
+    pub(super) async fn next(&mut self, begun: usize) -> Result<Option<Batch>, FabricError> {
+        let Some(packs) = self.waiting.front().filter(|_| begun < self.batches_max) else { return Ok(None) };
+        let bytes = bytes(packs);
+        // The operation of an ended batch may not have let go of its memory yet.
+        let mut rest = if begun == 0 { Some(self.memory.take(bytes).await?) } else { self.memory.try_take(bytes) };
+        let Some(whole) = &rest else { return Ok(None) };
+        whole.span().prepare();
+        let with_buffer = |pack: Pack| {
+            let (own, others) = rest.take().expect("the buffer has room for all packs").split(pack.bytes());
+            rest = others;
+            (pack, own)
+        };
+        Ok(self.waiting.pop_front().map(|packs| packs.into_iter().map(with_buffer).collect()))
+    }
+}
+
+/// A data node on this host reads a put from a shared pool in place, which saves a copy.
+fn allocate(shared: &Shared, bytes: usize) -> Result<Arc<Pool>, FabricError> {
+    let pool = if shared.reader.has_local_node(bytes) { Pool::shared(bytes).ok() } else { None };
+    pool.map_or_else(|| Pool::new(bytes), Ok)
+}
+
+pub(super) fn bytes(packs: &[Pack]) -> usize {
+    packs.iter().map(Pack::bytes).sum()
+}
+
+/// Takes packs until they have `bytes_min`. `None` if there are none.
+pub(super) fn next_batch(packs: &mut impl Iterator<Item = Pack>, bytes_min: usize) -> Option<Vec<Pack>> {
+    let (mut batch, mut bytes) = (Vec::new(), 0);
+    while bytes < bytes_min
+        && batch.len() < BATCH_PACKS
+        && let Some(pack) = packs.next()
+    {
+        bytes += pack.bytes();
+        batch.push(pack);
+    }
+    if batch.is_empty() { None } else { Some(batch) }
+}
+
+/// The tasks of one transfer. Dropping them aborts them.
+pub(super) struct Tasks<T>(JoinSet<Result<T, WeightsError>>);
+
+impl<T: Send + 'static> Tasks<T> {
+    pub(super) fn new() -> Self {
+        Self(JoinSet::new())
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    pub(super) fn spawn(&mut self, task: impl Future<Output = Result<T, WeightsError>> + Send + 'static) {
+        self.0.spawn(Box::pin(task));
+    }
+
+    /// The result of the next task that ends, if any runs.
+    pub(super) async fn next(&mut self) -> Result<Option<T>, WeightsError> {
+        self.0.join_next().await.map(outcome).transpose()
+    }
+
+    /// The result of a task that has ended, if any has.
+    pub(super) fn try_next(&mut self) -> Result<Option<T>, WeightsError> {
+        self.0.try_join_next().map(outcome).transpose()
+    }
+}
+
+fn outcome<T>(joined: Result<Result<T, WeightsError>, JoinError>) -> Result<T, WeightsError> {
+    match joined {
+        Ok(result) => result,
+        Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+        Err(_) => Err(CallError::Closed.into()),
+    }
+}
