@@ -59,7 +59,11 @@ impl HeldVersion {
     /// # Errors
     /// [`WeightsError::Invalid`] if a slice is not of this version's tensors.
     pub fn batches(&self, slices: &[Slice], bytes_max: usize) -> Result<Vec<Vec<Part>>, WeightsError> {
-        self.layout.parts(slices, bytes_max)
+        let mut batches = self.layout.parts(slices, bytes_max)?;
+        // In an order of its own, each reader avoids the nodes from which the others are reading.
+        let entropy = &self.model.session().options.entropy;
+        batches.sort_by_cached_key(|_| entropy.bits());
+        Ok(batches)
     }
 
     /// Fills each memory with the elements of its slice, in C order. It reads only the packs that the slices overlap, and
