@@ -4,7 +4,7 @@
     value   | layer 0         | layer 1   | ...
     layer   | block 0 | block 1 | ...
 
-The memory is private to the process, so it ends with the process and takes nothing from `/dev/shm`.
+Only this process can write the memory. It ends with the process, and takes nothing from `/dev/shm`.
 """
 
 import mmap
@@ -17,6 +17,7 @@ from vllm.v1.kv_offload.cpu.endpoints.base import CPUEndpoint
 from vllm.v1.kv_offload.cpu.platforms.factory import get_device_runtime
 from vllm.v1.kv_offload.cpu.rows import TensorRows
 
+from ..._native import SharedMemory
 from .layout import Layout
 
 
@@ -29,11 +30,7 @@ class Pool(CPUEndpoint):
         self._blocks_per_chunk = blocks_per_chunk
         self._runtime = get_device_runtime()
 
-        # Torch would round pinned memory up to a power of two.
-        mapping = mmap.mmap(-1, rows * layout.row_bytes, flags=mmap.MAP_PRIVATE)
-        # After a fork, a write would move the pages away from under the device and the card.
-        mapping.madvise(mmap.MADV_DONTFORK)
-        self.memory = memoryview(mapping)
+        self.memory = _allocate(rows * layout.row_bytes)
         self._address: int = np.frombuffer(self.memory, np.uint8).ctypes.data
         self._is_pinned = bool(PIN_MEMORY and self._runtime.register_host(self._address, len(self.memory)))
 
@@ -94,3 +91,15 @@ class Pool(CPUEndpoint):
             self._layer_rows.append(TensorRows(address, self._layout.row_bytes, layer_bytes, self.rows))
             address += layer_bytes
         return own
+
+
+def _allocate(size: int) -> memoryview:
+    """Torch would round pinned memory up to a power of two. A data node on this host reads stores in place."""
+    try:
+        return memoryview(SharedMemory(size))
+    except OSError:
+        # A kernel before Linux 5.1 cannot seal shared memory, and so has no local path.
+        mapping = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE)
+        # After a fork, a write would move the pages away from under the device and the card.
+        mapping.madvise(mmap.MADV_DONTFORK)
+        return memoryview(mapping)
