@@ -129,7 +129,11 @@ class Client(_Base):
         self._native.delete_namespace(name, drop_unuploaded, abandon_origin, timeout).wait()
 
     def close(self) -> None:
-        """Returns unused memory to the cluster and disconnects, within 2 seconds. Values stay valid."""
+        """Returns unused memory to the cluster and disconnects, within 2 seconds. Values stay valid.
+
+        It first waits for a running `Weights.publish_async`.
+        """
+        self._link.finish_background()
         if closing := self._link.close():
             closing.wait()
 

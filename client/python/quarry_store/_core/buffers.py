@@ -37,7 +37,7 @@ def memory_at(address: int, size: int, owner: object) -> memoryview:
 def source(data: Data) -> memoryview:
     """Returns the bytes of `data` in C order. Only strided data and device tensors are copied."""
     if _is_tensor(data):
-        return _tensor_view(data if _is_plain(data) else _host_copy(data))
+        return _tensor_view(data if is_plain(data) else _host_copy(data))
     view = _view(data)
     return view if view.c_contiguous else memoryview(view.tobytes())
 
@@ -64,14 +64,14 @@ def shared(data: Data) -> memoryview:
     """Returns a view of the memory of `data` itself."""
     if not _is_tensor(data):
         return _view(data)
-    if not _is_plain(data):
+    if not is_plain(data):
         raise InvalidArgumentError("the tensor must be contiguous and in host memory")
     return _tensor_view(data)
 
 
 def target(data: Data) -> Target:
     """Returns the memory through which a get fills `data`."""
-    result = _staged(data) if _is_tensor(data) and not _is_plain(data) else Target(shared(data))
+    result = _staged(data) if _is_tensor(data) and not is_plain(data) else Target(shared(data))
     # The fabric cannot read into empty memory.
     return result if result.view.nbytes else Target(memoryview(bytearray(1)), _check_empty)
 
@@ -102,35 +102,42 @@ def _is_tensor(data: object) -> bool:
     return isinstance(data, getattr(sys.modules.get("torch"), "Tensor", ()))
 
 
-def _is_plain(tensor: Any) -> bool:
+def is_plain(tensor: Any) -> bool:
     """Whether the tensor's elements are in host memory, in order."""
     is_dense = tensor.layout == sys.modules["torch"].strided and not (tensor.is_quantized or tensor.is_nested)
     if not is_dense or (tensor.numel() and not tensor.data_ptr()):
         raise TypeError("expected a dense tensor with its own memory, not a sparse, quantized, meta or distributed one")
-    return bool(tensor.is_cpu and tensor.is_contiguous() and not tensor.is_conj() and not tensor.is_neg())
+    return bool(tensor.is_cpu) and is_in_order(tensor)
+
+
+def is_in_order(tensor: Any) -> bool:
+    """Whether the memory of a dense tensor equals its elements in C order."""
+    return bool(tensor.is_contiguous() and not tensor.is_conj() and not tensor.is_neg())
 
 
 def _tensor_view(tensor: Any) -> memoryview:
     return memory_at(tensor.data_ptr(), tensor.nbytes, tensor.detach())
 
 
-def _empty_on_host(tensor: Any) -> Any:
-    return sys.modules["torch"].empty(tensor.shape, dtype=tensor.dtype, device="cpu", pin_memory=tensor.is_cuda)
-
-
 def _host_copy(tensor: Any) -> Any:
-    return _empty_on_host(tensor).copy_(tensor.detach())
+    from . import device
+
+    host = device.temporary(tensor.shape, tensor.dtype, tensor.device)
+    device.copy([(host, tensor.detach())])
+    return host
 
 
 def _staged(tensor: Any) -> Target:
     """Returns temporary host memory for a tensor that a get cannot write directly."""
-    host = _empty_on_host(tensor)
+    from . import device
+
+    host = device.temporary(tensor.shape, tensor.dtype, tensor.device)
     view = _tensor_view(host)
 
     def copy_back(length: int) -> None:
         # The whole tensor is overwritten, so the bytes after a shorter value must first get their old contents.
         if length < len(view):
             view[length:] = source(tensor)[length:]
-        tensor.detach().copy_(host)
+        device.copy([(tensor.detach(), host)])
 
     return Target(view, copy_back)

@@ -1,7 +1,10 @@
 """Gives each process its own connection, so that handles survive pickling and forks."""
 
+import logging
 import os
 import threading
+from collections.abc import Callable
+from concurrent.futures import Future
 from typing import Any, Generic, TypeVar
 
 from .._native import Call, Client, connect
@@ -10,6 +13,9 @@ from . import logs
 from .settings import Settings
 
 N = TypeVar("N")
+T = TypeVar("T")
+
+_logger = logging.getLogger("quarry_store")
 
 # A worker may unpickle a handle for each of its tasks. They share one connection.
 _unpickled: dict[Settings, "Link"] = {}
@@ -30,6 +36,7 @@ class Link:
         self._settings = settings.with_absolute_paths()
         self._clients = {os.getpid(): client} if client else {}
         self._closed = False
+        self._threads: list[threading.Thread] = []
 
     def client(self) -> Client:
         """Returns the connection of this process, and opens it at the first use."""
@@ -45,6 +52,30 @@ class Link:
     def existing(self) -> Client | None:
         """The connection of this process, if it has one."""
         return self._clients.get(os.getpid())
+
+    def in_background(self, subject: str, work: Callable[[], T]) -> Future[T]:
+        """Runs `work` on a thread for which the interpreter waits at its exit. `subject` names it in the log."""
+        future: Future[T] = Future()
+        future.set_running_or_notify_cancel()
+
+        def run() -> None:
+            try:
+                future.set_result(work())
+            except BaseException as error:
+                # A script may never read the future.
+                _logger.error("%s failed: %s", subject, error)
+                future.set_exception(error)
+
+        thread = threading.Thread(target=run, name="quarry", daemon=False)
+        thread.start()
+        self._threads = [*(it for it in self._threads if it.is_alive()), thread]
+        return future
+
+    def finish_background(self) -> None:
+        """Waits for the work of `in_background`, each step of which has a deadline."""
+        for thread in self._threads:
+            if thread is not threading.current_thread():
+                thread.join()
 
     def close(self) -> Call[object] | None:
         """Starts to close the connection of this process, if it has one."""

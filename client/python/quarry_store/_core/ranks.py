@@ -1,9 +1,14 @@
 """Steps that all ranks take together. An error on one rank is raised on all, so that none waits for it."""
 
+import pickle
+import uuid
 from collections.abc import Callable
 from typing import Any, TypeVar
 
+import torch
 import torch.distributed as dist
+
+from .buffers import shared
 
 T = TypeVar("T")
 
@@ -12,21 +17,21 @@ class Ranks:
     """The ranks of a process group, or this process alone if there is none."""
 
     def __init__(self, group: Any = None) -> None:
-        self._group = group
+        self.group = group
         self.is_distributed: bool = dist.is_available() and dist.is_initialized()
         self.rank: int = dist.get_rank(group) if self.is_distributed else 0
+        self.size: int = dist.get_world_size(group) if self.is_distributed else 1
 
     def on_each(self, work: Callable[[], T]) -> list[T]:
         """Returns the results of all ranks."""
-        if not self.is_distributed:
+        if self.size == 1:
             return [work()]
-        outcomes: list[Any] = [None] * dist.get_world_size(self._group)
         try:
             result = work()
         except Exception as error:
-            dist.all_gather_object(outcomes, (None, error), self._group)
+            self._all_gather((None, error))
             raise
-        dist.all_gather_object(outcomes, (result, None), self._group)
+        outcomes = self._all_gather((result, None))
         for _, failure in outcomes:
             if failure is not None:
                 raise failure
@@ -37,3 +42,35 @@ class Ranks:
         results: list[Any] = self.on_each(work if self.rank == 0 else lambda: None)
         result: T = results[0]
         return result
+
+    def _all_gather(self, own: object) -> list[Any]:
+        gathered: list[Any] = [None] * self.size
+        dist.all_gather_object(gathered, own, self.group)
+        return gathered
+
+
+class BackgroundRanks(Ranks):
+    """The same ranks with Gloo connections of their own, for steps on another thread. All ranks create it together.
+
+    Two threads on one group could start their collectives in a different order on each rank. `dist.new_group` is no
+    remedy: the ranks outside `group` would have to call it too, or their later groups would get other names.
+    """
+
+    def __init__(self, group: Any = None) -> None:
+        super().__init__(group)
+        if self.size > 1:
+            name = Ranks(group).on_first(lambda: f"quarry/{uuid.uuid4()}")
+            store = dist.PrefixStore(name, (group or dist.group.WORLD).get_group_store())
+            self._gloo = dist.ProcessGroupGloo(store, self.rank, self.size, dist.default_pg_timeout)
+
+    def _all_gather(self, own: object) -> list[Any]:
+        data = bytearray(pickle.dumps(own))
+        length = max(map(int, self._gather_tensors(torch.tensor([len(data)], device="cpu"))))
+        # A pickle marks its own end, so the padding is ignored.
+        padded = self._gather_tensors(torch.frombuffer(data.ljust(length), dtype=torch.uint8))
+        return [pickle.loads(shared(it)) for it in padded]
+
+    def _gather_tensors(self, own: Any) -> list[Any]:
+        gathered = [torch.empty_like(own) for _ in range(self.size)]
+        self._gloo.allgather([gathered], [own]).wait()
+        return gathered

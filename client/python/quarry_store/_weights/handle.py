@@ -1,11 +1,13 @@
 """The handles of a model's versions. Only the methods that take tensors import torch."""
 
+import time
+from concurrent.futures import Future
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Self
 
 from .. import _native
-from .._core.calls import Blocking, Steps, awaitable, blocking, complete, complete_async, run, step
+from .._core.calls import Steps, awaitable, blocking, complete, complete_async, run, step
 from .._core.link import Handle, Link
 from ..errors import InvalidArgumentError
 from .slices import Model, TensorInfo
@@ -53,26 +55,21 @@ class _Held(Version):
         return {name: TensorInfo(DTYPES[dtype], tuple(shape)) for name, dtype, shape in self._hold.tensors()}
 
     def _read_into(self, model: Model) -> Steps[None]:
-        from .tensors import bytes_of, describe, is_usable, on_host, slices_of
+        from .reader import Reader
+        from .tensors import Stored, bytes_of, describe, slices_of
 
-        slices, targets = [], []
+        targets: dict[object, Stored] = {}
         for name, part in slices_of(model):
             if name not in self.tensors:
                 raise InvalidArgumentError(f"version {self.id} has no tensor {name!r}")
-            tensor, stored = part.tensor, self.tensors[name].dtype
-            slices.append((name, part, stored))
-            targets.append(tensor if is_usable(tensor, stored) else on_host(tensor.shape, stored, pinned=False))
-        # A state dict lists a tied weight under each of its names.
-        first = {(it.data_ptr(), it.nbytes): index for index, it in reversed(list(enumerate(targets)))}
-        chosen = sorted(first.values())
-        yield self._hold.read_into(describe(slices[it] for it in chosen), [bytes_of(targets[it]) for it in chosen])
+            tensor, target = part.tensor, Stored(name, part, self.tensors[name].dtype)
+            # A state dict lists a tied weight under each of its names.
+            targets.setdefault((tensor.device, tensor.data_ptr(), tensor.nbytes), target)
 
-        def convert() -> None:
-            for (_, part, _), target in zip(slices, targets, strict=True):
-                if target is not part.tensor:
-                    part.tensor.copy_(target)
-
-        yield Blocking(convert)
+        usable = [it for it in targets.values() if it.is_usable]
+        reader = Reader(self._hold, [it for it in targets.values() if not it.is_usable])
+        yield self._hold.read_into(describe(usable), [bytes_of(it.slice.tensor) for it in usable])
+        yield from reader.run()
 
     def release(self) -> None:
         """Lets the version go."""
@@ -93,7 +90,7 @@ class HeldVersion(_Held):
         """Fills a module or a state dict. Of a `DTensor` or a `Slice`, it reads only this process's slice.
 
         The tensors may have any type and device. A name or shape that the version lacks raises `InvalidArgumentError`
-        before anything is written. After any other error, some tensors may be filled in part.
+        before anything is written. After any other error, the contents of the tensors are undefined.
         """
         complete(self._read_into(model))
 
@@ -129,6 +126,8 @@ class Reporter:
 
 
 class _Base(Handle[_native.Weights]):
+    _publisher: "Publisher | None" = None
+
     def __init__(self, native: _native.Weights, link: Link, namespace: str, model: str) -> None:
         super().__init__(native, link)
         self._names = namespace, model
@@ -136,16 +135,25 @@ class _Base(Handle[_native.Weights]):
     def _reopen(self, client: _native.Client) -> _native.Weights:
         return client.weights(*self._names, None).wait()
 
+    def __getstate__(self) -> dict[str, Any]:
+        return super().__getstate__() | {"_publisher": None}
+
 
 def wait_until_served(
     self: _Base, version: Version | str | None = None, *, servers: int, timeout: float = _WAIT_SECONDS
 ) -> Steps[None]:
     """Waits until this many servers serve `version` or a later one; by default the current one.
 
+    After `publish_async`, the default is that version, and a failure of that publish is raised here.
+
     Raises `LostError` if the cluster has lost the current version, and `DeadlineError` after `timeout` seconds.
     """
     if servers < 0:
         raise InvalidArgumentError(f"servers must not be negative, found {servers}")
+    if version is None and self._publisher is not None:
+        began = time.monotonic()
+        self._publisher.wait_for_background(timeout)
+        timeout = max(timeout - (time.monotonic() - began), 0)
     yield self._native.wait_until_served(_id(version), servers, timeout)
 
 
@@ -170,12 +178,7 @@ def report(self: _Base, server: str) -> Steps[Reporter]:
 
 
 class Weights(_Base):
-    """The versions of one model, from `Client.weights`. Only `publish` and `activate` need the role `writer`."""
-
-    _publisher: "Publisher | None" = None
-
-    def __getstate__(self) -> dict[str, Any]:
-        return super().__getstate__() | {"_publisher": None}
+    """The versions of one model, from `Client.weights`. Only publishing and `activate` need the role `writer`."""
 
     def publish(
         self, model: Model, *, step: int, dtype: Any = None, rewind: bool = False, group: Any = None
@@ -191,12 +194,31 @@ class Weights(_Base):
             rewind: allows a lower step, which moves the servers back.
             group: the process group of the ranks; by default all.
         """
+        return Version(**self._publisher_for(step).publish(self._native, model, step, dtype, rewind, group))
+
+    def publish_async(
+        self, model: Model, *, step: int, dtype: Any = None, rewind: bool = False, group: Any = None
+    ) -> Future[Version]:
+        """Like `publish`, but returns once this rank has a copy of its slices in host memory. A thread sends them.
+
+        The trainer may then change its weights, and run its own collectives. The next publish first waits for this
+        one, and so do `Client.close` and the end of the program. A failure is logged, and raised by the future.
+        """
+        publisher, native = self._publisher_for(step), self._native
+        send = publisher.snapshot(native, model, step, dtype, rewind, group)
+        url = "quarry://{}/{}".format(*self._names)
+        publisher.background = self._link.in_background(
+            f"The publish of step {step} to {url}", lambda: Version(**send())
+        )
+        return publisher.background
+
+    def _publisher_for(self, step: int) -> "Publisher":
         from .publisher import Publisher
 
         if not 0 <= step <= _STEP_MAX:
             raise InvalidArgumentError(f"step must be from 0 to {_STEP_MAX}, found {step}")
         self._publisher = self._publisher or Publisher()
-        return Version(**self._publisher.publish(self._native, model, step, dtype, rewind, group))
+        return self._publisher
 
     def wait(self, after: Version | str | None = None, *, timeout: float = _WAIT_SECONDS) -> HeldVersion:
         """Holds the current version, once there is one other than `after`. Raises `DeadlineError` if none comes."""

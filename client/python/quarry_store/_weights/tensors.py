@@ -3,11 +3,11 @@
 import json
 import sys
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
-from .._core.buffers import shared
+from .._core.buffers import is_plain, shared
 from ..errors import InvalidArgumentError
 from .checkpoint_names import in_checkpoint_form
 from .slices import Model, Slice
@@ -25,6 +25,19 @@ DTYPES = {
     if hasattr(torch, own)
 }
 _NAMES = {dtype: name for name, dtype in DTYPES.items()}
+
+
+class Stored(NamedTuple):
+    """A slice, with the name and the type that its tensor has in a version."""
+
+    name: str
+    slice: Slice
+    dtype: Any
+
+    @property
+    def is_usable(self) -> bool:
+        """Whether the native client can use the slice's own memory."""
+        return is_plain(self.slice.tensor) and self.slice.tensor.dtype == self.dtype
 
 
 def slices_of(model: Model) -> list[tuple[str, Slice]]:
@@ -71,8 +84,8 @@ def _local_part(name: str, tensor: Any) -> Slice:
     return Slice(local, offset, tensor.shape)
 
 
-def describe(slices: Iterable[tuple[str, Slice, Any]]) -> str:
-    """The native client's form of slices, each of which comes with its name and its stored type."""
+def describe(slices: Iterable[Stored]) -> str:
+    """The native client's form of slices."""
     described = []
     for name, (tensor, offset, shape), dtype in slices:
         if dtype not in _NAMES:
@@ -80,17 +93,6 @@ def describe(slices: Iterable[tuple[str, Slice, Any]]) -> str:
         region = [(int(start), int(start + length)) for start, length in zip(offset, tensor.shape, strict=False)]
         described.append({"tensor": {"name": name, "dtype": _NAMES[dtype], "shape": list(shape)}, "region": region})
     return json.dumps(described)
-
-
-def is_usable(tensor: Any, dtype: Any) -> bool:
-    """Whether the native client can use the tensor's own memory for elements of `dtype`."""
-    return bool(tensor.dtype == dtype and tensor.is_cpu and tensor.is_contiguous())
-
-
-def on_host(shape: Iterable[int], dtype: Any, *, pinned: bool) -> Any:
-    """Host memory for a slice. An engine may have set another default device, or inference mode."""
-    with torch.inference_mode(False):
-        return torch.empty(tuple(shape), dtype=dtype, device="cpu", pin_memory=pinned)
 
 
 def bytes_of(tensor: Any) -> memoryview:

@@ -3,10 +3,11 @@
 import functools
 import io
 import mmap
-from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 import torch
+
+from .._core.buffers import is_in_order
 
 PIECE_BYTES = 8 << 20
 """The most that is copied at once from or to a strided tensor or a device."""
@@ -32,18 +33,7 @@ def is_dense(tensor: Any) -> bool:
 
 def is_plain(tensor: Any) -> bool:
     """Whether the tensor's memory equals its stored elements."""
-    return is_dense(tensor) and tensor.is_cpu and tensor.is_contiguous() and not (tensor.is_conj() or tensor.is_neg())
-
-
-def pieces(tensor: Any) -> Iterator[Any]:
-    """Yields views of at most `PIECE_BYTES` whose elements, in order, are those of `tensor`."""
-    if tensor.nbytes <= PIECE_BYTES:
-        yield tensor
-    elif rows := PIECE_BYTES // tensor[0].nbytes:
-        yield from tensor.split(rows)
-    else:
-        for row in tensor:
-            yield from pieces(row)
+    return is_dense(tensor) and tensor.is_cpu and is_in_order(tensor)
 
 
 class _Edges:
@@ -88,7 +78,7 @@ def find_elements(head: memoryview, tail: memoryview, length: int) -> Elements |
             # A damaged archive fails again in `load`, which reports it.
             return None
     is_ordinary = type(tensor) is torch.Tensor and tensor.layout == torch.strided and not tensor.is_quantized
-    if not is_ordinary or not tensor.is_contiguous() or tensor.is_conj() or tensor.is_neg() or offset > len(head):
+    if not is_ordinary or not is_in_order(tensor) or offset > len(head):
         return None
     return Elements(offset + tensor.storage_offset() * tensor.itemsize, tensor.dtype, tuple(tensor.shape))
 

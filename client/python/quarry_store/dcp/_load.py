@@ -18,6 +18,7 @@ import torch
 from torch.distributed.checkpoint import DefaultLoadPlanner
 from torch.distributed.checkpoint.planner import LoadItemType, LoadPlanner, ReadItem
 
+from .._core import device
 from .._core.buffers import shared
 from .._native import PAGE_BYTES
 from ..errors import IntegrityError, InvalidArgumentError
@@ -145,7 +146,7 @@ class Load:
         for source, piece in _split(wanted, target):
             data = self._buffer(name, base + source.storage_offset() * source.itemsize, _span_bytes(source))
             view = torch.frombuffer(data, dtype=source.dtype).as_strided(source.shape, source.stride())
-            self._batch.actions.append(partial(piece.copy_, view))
+            self._batch.actions.append(partial(device.copy, [(piece, view)]))
 
     def _decode(self, item: ReadItem, info: Any, data: memoryview) -> None:
         archive = data.tobytes()

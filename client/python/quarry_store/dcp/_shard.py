@@ -11,6 +11,7 @@ from typing import Any, NamedTuple, Self
 
 import torch
 
+from .._core import device
 from .._core.buffers import shared
 from .._core.calls import complete
 from .._core.workers import Workers
@@ -65,9 +66,11 @@ class Shard:
             self.write(shared(tensor), is_stable=is_stable)
             return
         if self._staging is None:
-            self._staging = torch.empty(_format.PIECE_BYTES, dtype=torch.uint8, device="cpu", pin_memory=tensor.is_cuda)
-        for piece in _format.pieces(tensor):
-            self.write(shared(self._staging[: piece.nbytes].view(piece.dtype).view(piece.shape).copy_(piece)))
+            self._staging = device.temporary([_format.PIECE_BYTES], torch.uint8, tensor.device)
+        for piece in device.pieces(tensor, _format.PIECE_BYTES // tensor.itemsize):
+            staged = self._staging[: piece.nbytes].view(piece.dtype).view(piece.shape)
+            device.copy([(staged, piece)])
+            self.write(shared(staged))
 
     def finish(self) -> ObjectStat:
         if self._page:

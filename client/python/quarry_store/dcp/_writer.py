@@ -18,6 +18,7 @@ from torch.distributed.checkpoint import DefaultSavePlanner
 from torch.distributed.checkpoint.filesystem import _StorageInfo
 from torch.distributed.checkpoint.metadata import Metadata, StorageMeta
 from torch.distributed.checkpoint.planner import SavePlan, SavePlanner
+from torch.distributed.checkpoint.staging import AsyncStager
 from torch.distributed.checkpoint.storage import StorageWriter, WriteResult
 
 from .._objects.background import log_failed_save
@@ -36,12 +37,14 @@ _ARCHIVE_BYTES = 2 << 10
 """Roughly what an archive adds to a tensor's elements."""
 
 
-class QuarryWriter(FolderStorage, StorageWriter):
+class QuarryWriter(FolderStorage, StorageWriter, AsyncStager):
     """Saves a step of a `Run`, or a folder of `Objects`. A folder that has a checkpoint is refused.
 
     Pass it to `dcp.save` or `dcp.async_save` as `storage_writer`. `name` is the step, or the folder's key.
 
     The save returns when the cluster has fsynced it. The upload follows, with `.metadata` last.
+
+    `dcp.async_save` copies the state to host memory, which the client keeps for the next save with any writer.
 
     Options:
         persist_every: uploads only the steps that are multiples of it.
@@ -49,6 +52,9 @@ class QuarryWriter(FolderStorage, StorageWriter):
         copies: 1 to 3; by default the namespace's.
         timeout: seconds for each step of a transfer.
     """
+
+    # The copy has ended when `stage` returns.
+    _synchronize_after_execute = False
 
     def __init__(
         self,
@@ -73,6 +79,12 @@ class QuarryWriter(FolderStorage, StorageWriter):
         Raises `UploadTimeoutError` while the upload continues, and `UploadError` if it failed or is ruled out.
         """
         self._folder.wait_for_origin(timeout)
+
+    def stage(self, state_dict: dict[str, Any]) -> dict[str, Any]:
+        # Only `async_save` needs the stager of torch 2.9.
+        from ._staging import stage
+
+        return stage(self._folder.objects._link, state_dict)
 
     def reset(self, checkpoint_id: str | os.PathLike[str] | None = None) -> None:
         folder = self._folder.moved(checkpoint_id) if checkpoint_id else self._folder

@@ -95,7 +95,7 @@ def ask(server: Server, tokens: list[int], **fields: object) -> Answer:
 
 
 def staged_mib(server: Server) -> float:
-    return float(re.findall(r"Quarry staged ([\d.]+) MiB", server.log.read_text())[-1])
+    return float(re.findall(r"Quarry (?:staged|read) ([\d.]+) MiB", server.log.read_text())[-1])
 
 
 @pytest.mark.parametrize("family", WRITERS)

@@ -28,7 +28,7 @@ class Rank:
 
         with self._source.hold_current(get_parallel().world_group.cpu_group, START_SECONDS) as held:
             self._stage.expect(config, held)
-            yield from stream(held)
+            yield from stream(held, held.tensors)
             self._record(held.id)
 
     def answer(self, scheduler: Any, method: str, version: str) -> str:

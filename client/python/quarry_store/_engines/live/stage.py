@@ -1,15 +1,13 @@
 """One rank's slices of the next version in host memory, from where a pause copies them without the network."""
 
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import Future
 from typing import Any, TypeAlias
 
-import torch
-
+from ..._core.device import on_host
 from ..._weights.handle import HeldVersion
 from ..._weights.slices import Slice, TensorInfo
-from ..._weights.tensors import on_host
 from ..background import in_background
 from .fit import check_fit
 from .source import Source, logger
@@ -32,24 +30,28 @@ def whole_tensors(tensors: dict[str, TensorInfo]) -> dict[str, Sequence[Box]]:
     return {name: [whole(info)] for name, info in tensors.items()}
 
 
-def stream(version: HeldVersion) -> Iterator[tuple[str, Any]]:
-    """Yields all tensors in new memory, because a model may keep the ones that it is given."""
+def stream(version: HeldVersion, names: Collection[str]) -> Iterator[tuple[str, Any]]:
+    """Yields tensors in new memory, because a model may keep the ones that it is given."""
     group: dict[str, Any] = {}
     size = 0
-    for number, (name, info) in enumerate(version.tensors.items(), 1):
-        group[name] = on_host(info.shape, info.dtype, pinned=False)
+    for number, name in enumerate(names, 1):
+        dtype, shape = version.tensors[name]
+        group[name] = on_host(shape, dtype)
         size += group[name].nbytes
-        if size >= _STREAM_BYTES or number == len(version.tensors):
+        if size >= _STREAM_BYTES or number == len(names):
             version.read_into(group)
             yield from group.items()
             group, size = {}, 0
 
 
 class Stage:
-    """Only the engine's thread calls it. With `reuses_memory`, the engine must copy whatever it takes."""
+    """Only the engine's thread calls it. With `reuses_memory`, the engine must copy whatever it takes.
 
-    def __init__(self, source: Source, needs: Needs, *, reuses_memory: bool) -> None:
-        self._source, self._needs, self._reuses_memory = source, needs, reuses_memory
+    The memory is pinned for `device`.
+    """
+
+    def __init__(self, source: Source, needs: Needs, *, reuses_memory: bool, device: Any = None) -> None:
+        self._source, self._needs, self._reuses_memory, self._device = source, needs, reuses_memory, device
         self._job: tuple[str, Future[None]] | None = None
         self._first: tuple[Any, dict[str, TensorInfo]] | None = None
         self.tensors: dict[str, TensorInfo] = {}
@@ -100,8 +102,7 @@ class Stage:
             for box in boxes:
                 memory = spare.pop((name, box), None)
                 if memory is None or memory.dtype != dtype:
-                    pinned = self._reuses_memory and torch.cuda.is_initialized()
-                    memory = on_host((end - start for start, end in box), dtype, pinned=pinned)
+                    memory = on_host((end - start for start, end in box), dtype, self._device)
                 self.slices[name, box] = memory
                 targets.setdefault(name, []).append(Slice(memory, [start for start, _ in box], shape))
         spare.clear()

@@ -5,13 +5,15 @@ from whole tensors, because its post-processing needs real values, and gets its 
 """
 
 import re
-from collections.abc import Sequence
-from typing import Any
+import time
+from collections.abc import Iterable, Sequence
+from typing import Any, TypeAlias
 
 import torch
 
+from ..._core import device
 from ..._weights.handle import HeldVersion
-from ..._weights.slices import TensorInfo
+from ..._weights.slices import Slice, TensorInfo
 from ...errors import ConfigurationError
 from ..releases import Engine
 from .fit import check_scales
@@ -39,6 +41,9 @@ with VLLM.importing():
 # Quantization adds further parameters, which a checkpoint need not have.
 _WEIGHT_OR_SCALE = re.compile(r"[._](q?weight|weight_packed|(?P<scale>weight_scale(_inv)?|scales))$")
 
+_Parts: TypeAlias = dict[str, list[tuple[Box, Any]]]
+"""For each tensor that the plan covers: its slices, each with the model's memory for it."""
+
 
 class Rank:
     """The weights of one worker."""
@@ -50,7 +55,7 @@ class Rank:
         self._location = model_config.model
         self._device = torch.device(config.load_config.device or config.device_config.device)
         self._source = self._settings.source()
-        self._stage = Stage(self._source, self._needs, reuses_memory=True)
+        self._stage = Stage(self._source, self._needs, reuses_memory=True, device=self._device)
         # vLLM's plan, and the tensors for which it holds.
         self._plan: Any = None
         self._planned: dict[str, TensorInfo] = {}
@@ -73,7 +78,7 @@ class Rank:
             with self._hold_current() as held:
                 if is_quantized:
                     check_scales(self._config.hf_config, held.tensors)
-                self._check_loaded(model, model.load_weights(stream(held)))
+                self._check_loaded(model, model.load_weights(stream(held, held.tensors)))
                 self._zero_points = {it: it.qzeros for it in model.modules() if "qzeros" in it._parameters}
                 self._record(held.id)
 
@@ -91,7 +96,8 @@ class Rank:
             self._load(model, self._applying, None)
         else:
             with self._source.weights.open(self.version or "") as held:
-                self._load(model, held.id, held)
+                self._stage.fill(held)
+            self._load(model, held.id, None)
 
     def stage(self, version: str) -> str:
         return self._stage.advance(version)
@@ -124,9 +130,7 @@ class Rank:
             self._plan, self._planned = None, {}
             self._plan, self._planned = _plan(model, tensors), tensors
             self._sliced = tensors, _boxes(self._plan, tensors)
-        if unstaged:
-            self._stage.fill(unstaged)
-        self._check_loaded(model, self._copy(model))
+        self._check_loaded(model, self._fill(model, tensors, unstaged))
         try:
             finish_reload(model, self._config, self._device)
         finally:
@@ -141,29 +145,36 @@ class Rank:
                 if not hasattr(module, "qzeros"):
                     module.register_parameter("qzeros", parameter)
 
-    def _copy(self, model: Any) -> set[str] | None:
+    def _fill(self, model: Any, tensors: dict[str, TensorInfo], unstaged: HeldVersion | None) -> set[str] | None:
         """Returns the names of the parameters that it has written, if the model reports them."""
-        slices = self._stage.slices
-        loaded, unplanned = set[str](), []
-        for name, info in self._stage.tensors.items():
-            parts = self._plan.get_dest(name) if self._plan else None
-            if parts is None:
-                unplanned.append((name, info))
-                continue
-            for box, target in parts:
-                staged = slices.get((name, box))
-                if staged is None:
-                    # The plan is newer than the fetch.
-                    staged = slices[name, whole(info)][tuple(slice(*ends) for ends in box)]
-                target.copy_(staged.reshape(target.shape))
-            loaded.update(f"{it.module}.{it.tensor}".lstrip(".") for it in self._plan.entries[name].writes)
+        planned = {name: it for name in tensors if self._plan and (it := self._plan.get_dest(name)) is not None}
+        unplanned = [name for name in tensors if name not in planned]
+        if unstaged:
+            _read(unstaged, planned)
+            rest: Iterable[tuple[str, Any]] = stream(unstaged, unplanned)
+        else:
+            device.copy(
+                (target, self._staged(name, box).reshape(target.shape))
+                for name, parts in planned.items()
+                for box, target in parts
+            )
+            # A loader may keep a tensor, and the next fetch would overwrite the stage's.
+            rest = ((name, self._staged(name, whole(tensors[name])).clone()) for name in unplanned)
+
+        loaded = {f"{it.module}.{it.tensor}".lstrip(".") for name in planned for it in self._plan.entries[name].writes}
         for name in loaded:
             mark_loaded(model, name)
         if not unplanned:
             return loaded
-        # A loader may keep a tensor, and the next fetch would overwrite the stage's.
-        reported = model.load_weights((name, slices[name, whole(info)].clone()) for name, info in unplanned)
+        reported = model.load_weights(rest)
         return None if reported is None else loaded.union(reported)
+
+    def _staged(self, name: str, box: Box) -> Any:
+        slices = self._stage.slices
+        if (name, box) in slices:
+            return slices[name, box]
+        # The plan is newer than the fetch.
+        return slices[name, whole(self._stage.tensors[name])][tuple(slice(*ends) for ends in box)]
 
     def _check_loaded(self, model: Any, loaded: set[str] | None) -> None:
         """A parameter that the first version lacks would keep any content. Later versions must have the same names."""
@@ -178,6 +189,23 @@ class Rank:
     def _record(self, version: str) -> None:
         self.version = version
         logger.info("Quarry loaded version %s of %s.", version, self._source.url)
+
+
+def _read(version: HeldVersion, planned: _Parts) -> None:
+    """Reads straight into the model. Only a running server needs the stage, because it must survive a failed read."""
+    began, targets, reshaped = time.monotonic(), dict[str, list[Slice]](), []
+    for name, parts in planned.items():
+        for box, target in parts:
+            shaped = target.reshape([end - start for start, end in box])
+            targets.setdefault(name, []).append(Slice(shaped, [start for start, _ in box], version.tensors[name].shape))
+            # If no view has the slice's shape, `reshape` makes a copy.
+            if shaped.data_ptr() != target.data_ptr():
+                reshaped.append((target, shaped))
+    version.read_into(targets)
+    for target, shaped in reshaped:
+        target.copy_(shaped.reshape(target.shape))
+    mib = sum(it.tensor.nbytes for parts in targets.values() for it in parts) / 2**20
+    logger.info("Quarry read %.1f MiB of version %s in %.2f s.", mib, version.id, time.monotonic() - began)
 
 
 def _plan(model: Any, tensors: dict[str, TensorInfo]) -> Any:
