@@ -62,8 +62,8 @@ class Answer:
 
 
 class Server:
-    def __init__(self, port: int, log: Path) -> None:
-        self.port, self.log = port, log
+    def __init__(self, port: int, log: Path, timeout: float = TIMEOUT) -> None:
+        self.port, self.log, self.timeout = port, log, timeout
 
     def ask(self, prompt: str | list[int], **fields: object) -> Answer:
         body = {"prompt": prompt, "max_tokens": 8, "temperature": 0, "logprobs": 0, "ignore_eos": True, **fields}
@@ -83,7 +83,7 @@ class Server:
         eventually(lambda: json.loads(self.request("POST", "/reset_prefix_cache?reset_external=true"))["success"])
 
     def request(self, method: str, path: str, body: Mapping[str, object] | None = None) -> bytes:
-        with closing(HTTPConnection(HOST, self.port, timeout=TIMEOUT)) as connection:
+        with closing(HTTPConnection(HOST, self.port, timeout=self.timeout)) as connection:
             connection.request(method, path, json.dumps(body) if body else None, {"Content-Type": "application/json"})
             response = connection.getresponse()
             content = response.read()
