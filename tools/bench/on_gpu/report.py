@@ -54,10 +54,10 @@ class Report:
             yield
         except KeyboardInterrupt:
             raise
-        except ServerError as error:
+        except (ServerError, SystemExit) as error:
             self.has_failed = True
             note(f"FAILED: {name}: {error}")
-        # The harness raises `SystemExit`, and torch's checkpoints another `BaseException`.
+        # The errors of torch's checkpoints are no `Exception`.
         except BaseException as error:
             self.has_failed = True
             frames = "".join(traceback.format_tb(error.__traceback__, -_TRACEBACK_FRAMES))
