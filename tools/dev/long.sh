@@ -87,6 +87,8 @@ run_long() {
         losses) step losses tools/test-python --installed -s -o faulthandler_timeout=0 tests/losses/long_losses.py ;;
         engines)
             step model tools/test-python --installed --model
+            step gpu-tests-on-cpu tools/test-gpu --cpu
+            step gpu-benchmark-on-cpu tools/bench/gpu.sh --small
             # The gate has run the tests that the connector and the tier share only with the connector.
             step vllm-tier env QUARRY_TEST_TIER=1 tools/test-engine --installed vllm==0.36.0
             for release in vllm==0.34.0 vllm==0.35.0 sglang==0.5.23; do
@@ -101,7 +103,7 @@ run_long() {
         deploy | bare) step "$1" cargo xtask "$1" ;;
         kubernetes)
             # The test of the upgrade from the last release builds its programs.
-            release=$target/upgrade/0251190b
+            release=$target/upgrade/b4d83a93
             [ -x "$release/raft-admin" ] || step upgrade cargo xtask upgrade --built
             step kubernetes "$target/python/bin/python" tests/kubernetes/run.py --released "$release"
             ;;
