@@ -5,6 +5,7 @@
 use quarry_client::{
     Client, Cluster, DigestKind, NamespaceChange, NamespaceSpec, ObjectKey, Objects, ObjectsSpec, Options, Unuploaded,
     UploadState,
+    weights::{Slice, Tensor},
 };
 use quarry_local::{LocalCluster, Member, PanicCheck, Signal};
 use quarry_tests::{Seed, calls, cluster::spec, soon, tools, wait::TIMEOUT};
@@ -114,6 +115,9 @@ impl Recorded {
                 "cache" if !has_cache => assert_values(client, &info.name, &Map::new()).await,
                 _ => assert_values(client, &info.name, values).await,
             }
+            for (model, tensors) in namespace["models"].as_object().into_iter().flatten() {
+                assert_weights(client, &info.name, model, tensors).await;
+            }
             for key in namespace["deleted"].as_array().unwrap().iter().map(|it| it.as_str().unwrap()) {
                 let is_found = if namespace["class"] == "objects" {
                     client.objects(&info.name).await.unwrap().stat(key).await.unwrap().is_some()
@@ -191,6 +195,27 @@ async fn assert_values(client: &Client, name: &str, expected: &Map<String, Value
     for prefix in ["early/", "late/"] {
         let listed = values.list(prefix, None, 100).await.unwrap().entries;
         assert_eq!(listed.len(), expected.keys().filter(|key| key.starts_with(prefix)).count(), "{listed:?}");
+    }
+}
+
+/// Asserts that a model has both recorded versions, and in a durable namespace also their `tensors`.
+async fn assert_weights(client: &Client, namespace: &str, model: &str, tensors: &Value) {
+    let weights = client.weights(namespace, model).await.unwrap();
+    let versions = weights.versions().await.unwrap();
+    assert!(versions.iter().map(|version| version.id.step()).eq([1, 2]), "{versions:?}");
+    if client.namespace(namespace).await.unwrap().is_memory() {
+        return;
+    }
+    let tensors: Vec<(String, Vec<usize>)> = serde_json::from_value(tensors.clone()).unwrap();
+    let tensors = Vec::from_iter(tensors.into_iter().map(|(name, shape)| Tensor::new(name, "BF16", shape)));
+    for (step, version) in (1..).zip(versions) {
+        let blank = |tensor: &Tensor| (Slice::whole(tensor.clone()), vec![0; tensor.bytes().unwrap()]);
+        let mut targets = Vec::from_iter(tensors.iter().map(blank));
+        weights.open(version.id).await.unwrap().read_into(&mut targets).await.unwrap();
+        for (number, (slice, bytes)) in targets.into_iter().enumerate() {
+            let expected = (0..251_u8).cycle().skip(number + step).take(bytes.len());
+            assert!(bytes.into_iter().eq(expected), "{slice:?} of {model} has other bytes in step {step}");
+        }
     }
 }
 
@@ -276,6 +301,11 @@ async fn what_release_0_3_0_stored_opens_whole() {
 #[tokio::test]
 async fn what_release_0_4_0_stored_opens_whole() {
     assert_opens_whole(Recorded::open("0.4.0").await).await;
+}
+
+#[tokio::test]
+async fn what_release_0_5_0_stored_opens_whole() {
+    assert_opens_whole(Recorded::open("0.5.0").await).await;
 }
 
 #[tokio::test]

@@ -6,9 +6,11 @@
 The archive `RELEASE.tar.gz` has a folder of `quarry up` with one meta node and two data nodes, a `backup`, and the
 expected `contents.json`. Keys under `early/` are in snapshots, and those under `late/` only in the log. If the release
 can encrypt, all nodes but data node 102 do. That node is killed, so its journal has to be replayed.
+The model `early` is in a durable namespace, and `late` in one of the class `memory`, where only its head lasts.
 """
 
 import json
+import math
 import re
 import shutil
 import signal
@@ -24,6 +26,15 @@ from typing import Any
 
 META, STOPPED, KILLED = "meta-1", "data-101", "data-102"
 TIMEOUT_SECONDS = 120
+# Between them, these tensors have each kind of grid, and packs of several layers.
+TENSORS = {
+    "layers.0.gate_up_proj": [33, 130],
+    "layers.1.gate_up_proj": [33, 130],
+    "layers.0.experts": [5, 17, 50],
+    "layers.0.o_proj": [65, 64],
+    "norm": [64],
+    "scale": [],
+}
 
 
 def wait_until(what: str, holds: Callable[[], object]) -> None:
@@ -144,6 +155,20 @@ class Writer:
             options = f"--after {prefix}/due --metadata step=7"
             self.put("saved", f"{prefix}/marker", 1, options, upload="due", metadata={"step": "7"})
 
+    def write_weights(self, namespace: str, model: str) -> None:
+        """Publishes the steps 1 and 2. In step `s`, byte `i` of tensor number `t` is `(i + t + s) % 251`."""
+        file = self.cluster.folder.with_name("model.safetensors")
+        for step in (1, 2):
+            header, data = {}, b""
+            for number, (name, shape) in enumerate(TENSORS.items()):
+                size = 2 * math.prod(shape)
+                header[name] = {"dtype": "BF16", "shape": shape, "data_offsets": [len(data), len(data) + size]}
+                data += bytes((index + number + step) % 251 for index in range(size))
+            text = json.dumps(header).encode()
+            file.write_bytes(len(text).to_bytes(8, "little") + text + data)
+            self.cluster.run(f"quarry weights import {file} quarry://{namespace}/{model} --step {step}")
+        self.namespaces[namespace]["models"] = {model: list(TENSORS.items())}
+
     def write(self, prefix: str) -> None:
         self.create(prefix, "cache", 1)
         for name, namespace in self.namespaces.items():
@@ -151,6 +176,8 @@ class Writer:
                 self.write_objects(prefix)
             elif namespace["copies"] == 2:
                 self.write_values(name, prefix)
+        if "models" in self.namespaces:
+            self.write_weights("values" if prefix == "early" else "models", prefix)
 
 
 def record(cluster: Cluster) -> dict[str, Any]:
@@ -165,6 +192,8 @@ def record(cluster: Cluster) -> dict[str, Any]:
     if has_objects:
         writer.create("values", "durable", 2)
         writer.create("saved", "objects", 2, "--upload manual")
+    if cluster.has("", "weights"):
+        writer.create("models", "memory", 1, "--quota 64MiB")
     writer.write("early")
     groups = list((cluster.folder / META).glob("data/raft/snapshots/*"))
     wait_until("each group has a snapshot", lambda: all(any(group.glob("*.snap")) for group in groups))
