@@ -17,7 +17,7 @@ NEXT_VERSION = f"{SERIES}.{int(PATCH) + 1}"
 QUARRY = f"localhost/quarry:{VERSION}"
 # The same programs, as the target of an upgrade.
 NEXT = f"localhost/quarry:{NEXT_VERSION}"
-RELEASED = "localhost/quarry:0.4.0"
+RELEASED = "localhost/quarry:0.5.0"
 # Its command `vllm` is the stand-in.
 ENGINE = f"localhost/quarry-vllm:{VERSION}"
 STAND_IN = Path(__file__).with_name("vllm_stand_in.py")

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from commands import REPOSITORY, sh
 
-RELEASED_COMMIT = "0251190b"
+RELEASED_COMMIT = "b4d83a93"
 
 
 @dataclass(frozen=True)

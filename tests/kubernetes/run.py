@@ -32,7 +32,7 @@ def parse() -> tuple[argparse.Namespace, list[str]]:
     parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
     parser.add_argument("--by-hand", action="store_true", help="run no tests, and keep the cluster until interrupted")
     parser.add_argument("--binaries", type=folder, default=target / "debug", help="the folder of quarry and raft-admin")
-    parser.add_argument("--released", type=folder, help="the same of release 0.4.0, without which its test is skipped")
+    parser.add_argument("--released", type=folder, help="the same of release 0.5.0, without which its test is skipped")
     parser.add_argument("--libfabric", type=folder, help="the folder of Quarry's libfabric, which is otherwise built")
     parser.add_argument("--cache", type=folder, default=target / "kubernetes", help="keeps programs, images and logs")
     return parser.parse_known_args()

@@ -13,7 +13,7 @@ use std::{
 };
 
 /// The commit of the last release.
-const RELEASE: &str = "0251190b";
+const RELEASE: &str = "b4d83a93";
 /// The programs of the release that the test starts. Each is also the name of its package.
 const PROGRAMS: [&str; 2] = ["quarry", "raft-admin"];
 
