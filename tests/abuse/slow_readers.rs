@@ -112,7 +112,8 @@ impl ReadSpec {
 
     /// Stops a reader during the transfer. The node is paused first and sends the value once the reader has stopped.
     async fn stopped_half_way(&self, cluster: &mut TestCluster) -> Stopped {
-        let mut victim = Victim::start(env!("CARGO_BIN_EXE_slow-reader"), &cluster.cluster_file()).await;
+        // On the local path, a read needs nothing from the node.
+        let mut victim = Victim::start_on_fabric(env!("CARGO_BIN_EXE_slow-reader"), &cluster.cluster_file()).await;
         self.warm_up(&mut victim).await;
         let node = cluster.pid(MEMBER).unwrap();
         eventually(REUSED_WITHIN, "a reader is stopped during the transfer", async || {

@@ -31,7 +31,20 @@ impl Victim {
     /// # Panics
     /// If it cannot be started.
     pub async fn start(binary: &str, cluster_file: &Path) -> Self {
+        Self::spawn(Command::new(binary), cluster_file).await
+    }
+
+    /// Like [`start`](Self::start), for a test that watches the victim's sockets.
+    ///
+    /// # Panics
+    /// If it cannot be started.
+    pub async fn start_on_fabric(binary: &str, cluster_file: &Path) -> Self {
         let mut command = Command::new(binary);
+        command.env("QUARRY_LOCAL_PATH", "off");
+        Self::spawn(command, cluster_file).await
+    }
+
+    async fn spawn(mut command: Command, cluster_file: &Path) -> Self {
         command.arg(cluster_file).stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
         let mut child = command.spawn().expect("the binaries of this package can be started");
         let commands = child.stdin.take().expect("its input was piped");

@@ -58,11 +58,14 @@ impl Target {
         }
     }
 
-    /// How often this process has mapped the memory, apart from its owner's mapping.
+    /// Whether a line of `/proc/self/maps` is a mapping of the memory, apart from its owner's.
+    fn is_foreign_mapping(&self, line: &str) -> bool {
+        let inode = || fstat(&self.memory.shared.as_ref().unwrap().descriptor).unwrap().st_ino.to_string();
+        line.contains(" r--s ") && line.split(' ').nth(4) == Some(&inode())
+    }
+
     fn foreign_mappings(&self) -> usize {
-        let inode = fstat(&self.memory.shared.as_ref().unwrap().descriptor).unwrap().st_ino.to_string();
-        let is_foreign = |line: &&str| line.contains(" r--s ") && line.split(' ').nth(4) == Some(&inode);
-        fs::read_to_string("/proc/self/maps").unwrap().lines().filter(is_foreign).count()
+        fs::read_to_string("/proc/self/maps").unwrap().lines().filter(|line| self.is_foreign_mapping(line)).count()
     }
 }
 
@@ -211,7 +214,7 @@ async fn a_mapping_stays_out_of_forked_children_and_core_dumps() {
     let (server, _folder) = server(&target);
     let _span = target.map(&connect(&server).await).await;
     let maps = fs::read_to_string("/proc/self/smaps").unwrap();
-    let mut lines = maps.lines().skip_while(|line| !(line.contains(" r--s ") && line.contains("memfd:quarry")));
+    let mut lines = maps.lines().skip_while(|line| !target.is_foreign_mapping(line));
     let flags = lines.find(|line| line.starts_with("VmFlags:")).unwrap();
     assert!(flags.contains(" dc") && flags.contains(" dd") && !flags.contains(" mw"), "{flags}");
 }
