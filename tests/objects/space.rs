@@ -25,6 +25,8 @@ impl Streamer {
     async fn start(rig: &Rig, site: &Site, key: &str, length: u64) -> Self {
         let mut command = Command::new(env!("CARGO_BIN_EXE_object-streamer"));
         command.arg(rig.cluster.cluster_file()).args([&site.objects.info().name, key, &length.to_string()]);
+        // On the local path, the data nodes' own pages would count toward the client's resident size.
+        command.env("QUARRY_LOCAL_PATH", "off");
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
         let mut streamer = Self { lines: BufReader::new(child.stdout.take().unwrap()).lines(), child };
         assert_eq!(streamer.line().await, "half");

@@ -9,9 +9,11 @@ import numpy as np
 import pytest
 import torch
 
+import limited
 import quarry_store as qs
-from quarry_store import Client, Namespace
-from support import MIB, payload
+from quarry_store import Client, LocalCluster, Namespace
+from quarry_store._native import SharedMemory
+from support import MIB, eventually, payload
 
 DEVICES = ["cpu", "cuda"] if torch.cuda.is_available() else ["cpu"]
 
@@ -78,6 +80,29 @@ def test_reads_fill_any_part_of_registered_memory(client: Client, namespace: Nam
     assert pool.tobytes() == data[:MIB] + bytes(2 * MIB)
     # This buffer starts at the registered address, but is longer.
     assert (namespace.get_into("all", pool), pool.tobytes()) == (3 * MIB, data)
+
+
+@pytest.mark.skipif(limited.IS_ON, reason="a limited client gets no local path")
+def test_shared_memory_is_a_source_and_a_target_on_the_local_path(
+    cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("QUARRY_LOCAL_PATH", "auto")
+    size = 3 * MIB + 1
+    data, pool = payload(1, size), np.frombuffer(SharedMemory(2 * size), np.uint8)
+    with cluster.connect(timeout=60) as client:
+        namespace = client.create_namespace(limited.fresh_name(), copies=1)
+        client.register(pool[1:])
+
+        def makes_a_local_round_trip() -> bool:
+            before = client.stats().local_bytes
+            pool[:] = np.frombuffer(data + bytes(size), np.uint8)
+            namespace.put("key", pool[:size], replace=True)
+            assert (namespace.get_into("key", pool[size:]), pool.tobytes() == data * 2) == (size, True)
+            return client.stats().local_bytes - before >= 2 * size
+
+        eventually(makes_a_local_round_trip)
+    with pytest.raises(OSError, match="zero bytes"):
+        SharedMemory(0)
 
 
 def test_a_buffer_can_be_resized_after_its_call(namespace: Namespace) -> None:
