@@ -100,9 +100,16 @@ pub(crate) struct Opening {
 }
 
 impl Opening {
+    /// Whether [`open`](Self::open) must zero or allocate the slab, which can take milliseconds.
+    pub(crate) fn touches_memory(&self) -> bool {
+        self.zeroing.is_some() || !self.slab.memory.is_prepared(self.slab.span.clone())
+    }
+
     /// Opens the lane and registers the slab under a random key, or waits for the call that does.
     pub(crate) fn open(&self) -> Result<WriteRegion, FabricError> {
-        // This comes first, because a card may repeat a key that the writer already has.
+        // A write would otherwise fault small pages into shared memory that was not populated.
+        self.slab.memory.prepare(self.slab.span.clone());
+        // This precedes the registration, because a card may repeat a key that the writer already has.
         if let Some(zeroing) = &self.zeroing {
             zeroing.run()?;
         }

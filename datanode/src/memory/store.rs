@@ -131,13 +131,13 @@ impl Store {
     ) -> Result<WriteRegion, ArmError> {
         let rail = self.rails.choose(rails);
         let opening = self.lock().reserve_and_arm(self.now(), grant, writer, rail, contents, journal)?;
-        let must_zero = opening.zeroing.is_some();
+        let is_slow = opening.touches_memory();
         let store = Arc::clone(self);
         let open = move || {
             let opened = opening.open();
             store.lock().issue(store.now(), &opening, opened)
         };
-        if must_zero { self.on_blocking_thread(open).await } else { self.registering(open).await }
+        if is_slow { self.on_blocking_thread(open).await } else { self.registering(open).await }
     }
 
     /// Closes a claim for its writer. Its key is invalid on return.

@@ -110,7 +110,6 @@ impl Windows {
 impl AdmittedWrite<'_> {
     /// Copies until the write is complete, or the endpoint or `channel` has ended. Blocks.
     pub(super) fn run(self, channel: &Channel) -> io::Result<()> {
-        self.memory.prepare(self.target.clone());
         let mut at = self.target.start;
         for (file, source) in self.files.iter().zip(self.sources) {
             let mut from = source.start;

@@ -70,14 +70,9 @@ impl Memory {
     /// Allocates the huge pages of shared memory that `range` touches, before its first write. Changes no byte.
     ///
     /// Small pages cost the writer and every reader a fault each, and each reader 2 MiB of page tables per GiB.
-    pub(crate) fn prepare(&self, range: Range<usize>) {
-        static HOST_ALLOWS: LazyLock<bool> = LazyLock::new(|| {
-            fs::read_to_string("/sys/kernel/mm/transparent_hugepage/enabled").is_ok_and(|it| !it.contains("[never]"))
-        });
-        let Some(shared) = self.shared.as_ref().filter(|_| *HOST_ALLOWS) else { return };
-        let numbers = range.start / HUGE_PAGE_BYTES..range.end.div_ceil(HUGE_PAGE_BYTES).min(shared.huge_pages.len());
-        for number in numbers {
-            shared.huge_pages[number].call_once(|| {
+    pub fn prepare(&self, range: Range<usize>) {
+        for (number, attempt) in self.huge_pages(range) {
+            attempt.call_once(|| {
                 let start = self.start().wrapping_add(number * HUGE_PAGE_BYTES).cast();
                 // SAFETY: the page lies in our mapping, and keeps its contents.
                 if unsafe { madvise(start, 1, Advice::LinuxPopulateWrite) }.is_ok() {
@@ -86,6 +81,24 @@ impl Memory {
                 }
             });
         }
+    }
+
+    /// Whether [`prepare`](Self::prepare) would return at once.
+    #[must_use]
+    pub fn is_prepared(&self, range: Range<usize>) -> bool {
+        self.huge_pages(range).all(|(_, attempt)| attempt.is_completed())
+    }
+
+    /// The huge pages that `range` touches, by number. Anonymous memory has none, because the kernel supplies its own.
+    fn huge_pages(&self, range: Range<usize>) -> impl Iterator<Item = (usize, &Once)> {
+        static HOST_ALLOWS: LazyLock<bool> = LazyLock::new(|| {
+            fs::read_to_string("/sys/kernel/mm/transparent_hugepage/enabled").is_ok_and(|it| !it.contains("[never]"))
+        });
+        let all = match &self.shared {
+            Some(shared) if *HOST_ALLOWS => &shared.huge_pages[..],
+            _ => &[],
+        };
+        all.iter().enumerate().take(range.end.div_ceil(HUGE_PAGE_BYTES)).skip(range.start / HUGE_PAGE_BYTES)
     }
 
     fn of_file(file: BorrowedFd<'_>, bytes: usize, access: ProtFlags) -> rustix::io::Result<Self> {
@@ -170,6 +183,7 @@ mod tests {
         let foreign = ForeignMemory::map(reopened(&memory)).unwrap();
         memory.copy_in(5000, b"early").unwrap();
         memory.prepare(0..BYTES);
+        assert!(memory.is_prepared(0..BYTES));
         memory.copy_in(BYTES - 4, b"late").unwrap();
         let found = [(5000, 5), (BYTES - 4, 4)].map(|(at, bytes)| foreign.readable().copy_to_vec(at, bytes).unwrap());
         assert_eq!(found, [&b"early"[..], b"late"]);
