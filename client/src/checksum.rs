@@ -6,6 +6,8 @@
 use crate::{copiers::Copiers, gather::Gather};
 use crc_fast::{CrcAlgorithm, Digest};
 use parking_lot::Mutex;
+use quarry_fabric::Streamed;
+use quarry_wire::object::Checksum;
 use std::sync::{Arc, OnceLock, Weak};
 use tokio::{runtime::Handle, task::yield_now};
 
@@ -21,6 +23,8 @@ const RESERVED_THREADS: usize = 2;
 const PIECE_BYTES: usize = 16 << 10;
 /// The same for the L2 cache. From main memory, longer copies are faster.
 const FILL_BYTES: usize = 64 << 10;
+/// For a smaller buffer, joining the sums of its halves costs more than streaming saves.
+const STREAMED_BYTES_MIN: usize = 16 << 10;
 
 /// The length and the checksum of a payload.
 #[derive(Clone, Copy, Debug)]
@@ -142,6 +146,28 @@ pub(crate) fn filled<'a>(buffers: impl IntoIterator<Item = &'a mut [u8]>, fill: 
     Sum { bytes: end as u64, crc: narrow(sum.finalize()) }
 }
 
+/// Like [`filled`], but `stream` first gets each large buffer, and may fill and sum its beginning past the cache.
+pub(crate) fn streamed<'a>(
+    buffers: impl IntoIterator<Item = &'a mut [u8]>,
+    stream: impl Fn(usize, &mut [u8]) -> Option<Streamed>,
+    fill: impl Fn(usize, &mut [u8]),
+) -> Sum {
+    let (mut sum, mut end) = (Checksum::default(), 0);
+    for buffer in buffers {
+        let mut done = 0;
+        if buffer.len() >= STREAMED_BYTES_MIN
+            && let Some(Streamed { half_bytes, crcs }) = stream(end, buffer)
+        {
+            sum = crcs.into_iter().fold(sum, |sum, crc| sum.append(crc, half_bytes as u64));
+            done = 2 * half_bytes;
+        }
+        let rest = filled([&mut buffer[done..]], |offset, piece| fill(end + done + offset, piece));
+        sum = sum.append(rest.crc, rest.bytes);
+        end += buffer.len();
+    }
+    Sum { bytes: end as u64, crc: sum.0 }
+}
+
 /// The sum of `bytes` that pass through a buffer in the L1 cache. `relay` fills each piece, and gets its offset.
 pub(crate) fn relayed(bytes: usize, mut relay: impl FnMut(usize, &mut [u8])) -> Sum {
     #[repr(align(64))]
@@ -166,6 +192,27 @@ mod tests {
     use super::*;
     use bytes::Bytes;
     use proptest::prelude::*;
+
+    #[test]
+    fn a_streamed_copy_has_the_bytes_and_the_sum_of_a_plain_one_at_any_alignment() {
+        let source = Vec::from_iter((0..100_000_u32).map(|it| it.wrapping_mul(0x9e37_79b9).to_le_bytes()[3]));
+        let memory = quarry_fabric::Memory::allocate(source.len()).unwrap();
+        memory.copy_in(0, &source).unwrap();
+        for (from, to, extra) in (0..17).flat_map(|it| [(it, 0, 0), (0, it, 0), (3, 8, it)]) {
+            let lengths = [STREAMED_BYTES_MIN + extra, 5, 3 * STREAMED_BYTES_MIN + 3];
+            let bytes = lengths.iter().sum::<usize>();
+            let mut found = vec![0; to + bytes + 16];
+            let buffers = lengths.iter().scan(&mut found[to..], |rest, length| rest.split_off_mut(..*length));
+            let sum = streamed(
+                buffers,
+                |offset, buffer| memory.stream_out(from + offset, buffer).unwrap(),
+                |offset, piece| memory.copy_out(from + offset, piece).unwrap(),
+            );
+            let expected = &source[from..from + bytes];
+            assert_eq!((sum.bytes, sum.crc), (bytes as u64, of(expected)));
+            assert!(found == [&vec![0; to], expected, &[0; 16]].concat(), "from {from} to {to}");
+        }
+    }
 
     #[test]
     fn the_checksum_matches_the_standard_check_value() {

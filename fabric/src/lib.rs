@@ -71,6 +71,7 @@ pub use memory::{
     pieces::{PIECES_MAX, Pieces},
     pool::{Pool, SPAN_ALIGN, SoleSpan, Span},
     registration::{Access, LocalSpan, PoolRegistration, Registration, RemoteSpan},
+    summed::Streamed,
     targets::{TargetWriter, Targets},
 };
 pub use metrics::describe_metrics;

@@ -2,7 +2,7 @@
 
 use super::{channel::Channel, messages::Place, windows::locate};
 use crate::{
-    FabricError, LocalBuffer, Pieces, RemoteSpan,
+    FabricError, LocalBuffer, Pieces, RemoteSpan, Streamed,
     memory::{mapping::HUGE_PAGE_BYTES, shared::ForeignMemory},
 };
 use std::{
@@ -107,11 +107,24 @@ impl MappedSpan {
     /// # Errors
     /// [`FabricError::OutOfRange`]. Nothing is copied.
     pub fn copy_out(&self, offset: usize, into: &mut [u8]) -> Result<(), FabricError> {
-        let end = offset.saturating_add(into.len());
+        self.mapping.memory().readable().copy_out(self.locate(offset, into.len())?, into)
+    }
+
+    /// Like [`Memory::stream_out`](crate::Memory::stream_out).
+    ///
+    /// # Errors
+    /// [`FabricError::OutOfRange`]. Nothing is copied.
+    pub fn stream_out(&self, offset: usize, into: &mut [u8]) -> Result<Option<Streamed>, FabricError> {
+        self.mapping.memory().readable().stream_out(self.locate(offset, into.len())?, into)
+    }
+
+    /// The offset in the mapping of `bytes` at `offset` in this span.
+    fn locate(&self, offset: usize, bytes: usize) -> Result<usize, FabricError> {
+        let end = offset.saturating_add(bytes);
         if end > self.range.len() {
             return Err(FabricError::OutOfRange { start: offset, end, length: self.range.len() });
         }
-        self.mapping.memory().readable().copy_out(self.range.start + offset, into)
+        Ok(self.range.start + offset)
     }
 
     /// Copies all bytes to the buffers of a read.

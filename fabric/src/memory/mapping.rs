@@ -215,7 +215,7 @@ impl Memory {
         self.start.as_ptr()
     }
 
-    fn at(&self, offset: usize, length: usize) -> Result<*mut u8, FabricError> {
+    pub(super) fn at(&self, offset: usize, length: usize) -> Result<*mut u8, FabricError> {
         let end = offset.checked_add(length).filter(|end| *end <= self.length);
         if end.is_none() {
             let end = offset.saturating_add(length);

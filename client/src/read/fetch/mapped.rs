@@ -1,7 +1,7 @@
 //! Copies the frames of a run out of a data node's memory on this host.
 //!
-//! Each payload goes straight to its destination, and is summed there while it is in the cache. The node's bytes can
-//! change at any time, so no checksum is ever taken from them. A job owns the memory that it fills.
+//! Each payload goes straight to its destination, and is summed in the same pass. The node's bytes can change at any
+//! time, so the sum is of the bytes that were written. A job owns the memory that it fills.
 
 use crate::{
     checksum::{self, Sum},
@@ -37,6 +37,13 @@ pub(super) enum Destination {
     /// One buffer of the client's pools, which becomes the value.
     Pooled(Scatter),
     Heap(Vec<u8>),
+}
+
+/// Whether a copy leaves its bytes in the processor's cache. Only those of a small call would still be there for the caller.
+#[derive(Clone, Copy)]
+enum Cache {
+    Fill,
+    Bypass,
 }
 
 /// A part of a large payload.
@@ -79,14 +86,16 @@ impl FrameCopy {
         usize::try_from(self.payload.bytes).expect("it came from a usize")
     }
 
-    fn copy(mut self, run: &MappedSpan) -> Self {
+    fn copy(mut self, run: &MappedSpan, cache: Cache) -> Self {
         run.copy_out(self.offset, &mut self.head).expect(INSIDE);
         let (start, bytes) = (self.offset + self.head.len(), self.payload_bytes());
         self.payload = match &mut self.destination {
-            Destination::Given(buffers) | Destination::Pooled(buffers) => copy_to(run, start, buffers.leading(bytes)),
+            Destination::Given(buffers) | Destination::Pooled(buffers) => {
+                copy_to(run, start, buffers.leading(bytes), cache)
+            }
             Destination::Heap(value) => {
                 *value = vec![0; bytes];
-                copy_to(run, start, [&mut value[..]])
+                copy_to(run, start, [&mut value[..]], Cache::Fill)
             }
         };
         self
@@ -99,7 +108,7 @@ impl FrameCopy {
             Destination::Pooled(buffers) => (buffers, Destination::Pooled),
             Destination::Heap(_) => {
                 let run = run.clone();
-                return copiers.run(move || self.copy(&run)).await;
+                return copiers.run(move || self.copy(&run, Cache::Fill)).await;
             }
         };
         let mut jobs = Vec::new();
@@ -112,7 +121,7 @@ impl FrameCopy {
                 }
                 let (run, from, length) = (run.clone(), start + done, buffer.len().min(bytes - done));
                 jobs.push(copiers.run(move || {
-                    let sum = copy_to(&run, from, [&mut buffer.bytes()[..length]]);
+                    let sum = copy_to(&run, from, [&mut buffer.bytes()[..length]], Cache::Bypass);
                     Piece { buffer, is_split, sum }
                 }));
                 done += length;
@@ -148,10 +157,17 @@ pub(super) async fn copy(
         return vec![frames.remove(0).copy_in_pieces(copiers, run).await];
     }
     let run = run.clone();
-    let work = move || frames.into_iter().map(|frame| frame.copy(&run)).collect();
+    let cache = if is_alone { Cache::Fill } else { Cache::Bypass };
+    let work = move || frames.into_iter().map(|frame| frame.copy(&run, cache)).collect();
     if is_alone || bytes < SHARED_BYTES_MIN { work() } else { copiers.run(work).await }
 }
 
-fn copy_to<'a>(run: &MappedSpan, start: usize, buffers: impl IntoIterator<Item = &'a mut [u8]>) -> Sum {
-    checksum::filled(buffers, |offset, piece| run.copy_out(start + offset, piece).expect(INSIDE))
+fn copy_to<'a>(run: &MappedSpan, start: usize, buffers: impl IntoIterator<Item = &'a mut [u8]>, cache: Cache) -> Sum {
+    let fill = |offset, piece: &mut [u8]| run.copy_out(start + offset, piece).expect(INSIDE);
+    match cache {
+        Cache::Fill => checksum::filled(buffers, fill),
+        Cache::Bypass => {
+            checksum::streamed(buffers, |offset, buffer| run.stream_out(start + offset, buffer).expect(INSIDE), fill)
+        }
+    }
 }
