@@ -94,8 +94,7 @@ impl Upgrader {
         if protocol >= PROTOCOL_MAX {
             self.old_data_nodes.lock().remove(&node);
         } else if self.groups.directory.read(|state| state.has_entered(StateVersion::NEWEST)) {
-            let expected = concat!("release ", env!("CARGO_PKG_VERSION"), " or later (upgrade it)");
-            return Err(Refusal::malformed("data node", expected, "an older one"));
+            return Err(Refusal::malformed("data node", "release 0.5.0 or later (upgrade it)", "an older one"));
         } else {
             self.old_data_nodes.lock().insert(node);
         }
