@@ -1,9 +1,11 @@
 """What an engine waits for: the lookup and load of a prompt that another engine has stored, and a lookup that misses.
 
-`fill` is the store of an engine that has just missed the prompt itself. Mooncake and Redis take part if they are
-installed. The stores take turns, and each figure is the median of the rounds. Needs numpy.
+`fill` is the store of an engine that has just missed the prompt itself. `hit` reads memory that the client may never
+have read, and `again` repeats it. Mooncake and Redis take part if they are installed.
+The stores take turns, and each figure is the median of the rounds. Needs numpy.
 
 `quarry` and `mooncake` use loopback TCP, as if the memory were on another host. `quarry-local` takes the local path.
+`quarry-pool` does so with a pool that Quarry allocates, like that of vLLM's connector.
 `mooncake-daemon` and `mooncake-segment` are Mooncake's modes for the engine's own host.
 """
 
@@ -21,11 +23,12 @@ import numpy as np
 from calls.contenders import Mooncake, MooncakeDaemon, Redis, new_pools
 from calls.prompts import Quarry, Rival, Shape, add_store_options, print_table, timed
 from harness.command_line import output_file
-from harness.mooncake import start_daemon, start_for_own_segment, start_mooncake
+from harness.mooncake import shared_memory, start_daemon, start_for_own_segment, start_mooncake
 from harness.quarry import empty_cache, start_touched_cache
 from harness.redis import start_redis
+from quarry_store._native import SharedMemory
 
-STORES = ["quarry", "mooncake", "redis", "quarry-local", "mooncake-daemon", "mooncake-segment"]
+STORES = ["quarry", "mooncake", "redis", "quarry-local", "quarry-pool", "mooncake-daemon", "mooncake-segment"]
 SHAPES = {
     "4x256KiB": Shape(4, 1, 256 << 10),
     "8x2x128KiB": Shape(8, 2, 128 << 10, "model"),
@@ -33,7 +36,8 @@ SHAPES = {
     "48x2MiB": Shape(48, 1, 2 << 20),
     "32x2x1.25MiB": Shape(32, 2, 1280 << 10, "model"),
 }
-STEPS = ["miss", "store", "fill", "lookup", "hit"]
+ALLOCATORS: dict[str, Callable[[int], Any]] = {"quarry-pool": SharedMemory, "mooncake-daemon": shared_memory}
+STEPS = ["miss", "store", "fill", "lookup", "hit", "again"]
 # Only a small store depends on an earlier miss, and large ones would double the memory.
 FILL_BYTES_MAX = 8 << 20
 ROUND_BYTES_MAX = 128 << 20
@@ -57,6 +61,10 @@ def serve(engine: Engine, name: str, shape: Shape) -> dict[str, float]:
     seconds = {"miss": timed(prompt.look_up, 0), "store": timed(prompt.store, shape.blocks)}
     seconds["lookup"] = timed(prompt.look_up, shape.blocks)
     seconds["hit"] = seconds["lookup"] + timed(prompt.load, shape.blocks)
+    assert np.array_equal(source, target)
+    target.fill(0)
+    time.sleep(PAUSE_SECONDS)
+    seconds["again"] = timed(prompt.look_up, shape.blocks) + timed(prompt.load, shape.blocks)
     assert np.array_equal(source, target)
     target.fill(0)
     time.sleep(PAUSE_SECONDS)
@@ -98,7 +106,7 @@ def round_bytes(shapes: list[str]) -> int:
 
 
 def in_turns(shapes: list[str]) -> list[list[str]]:
-    """Divides the shapes, because six stores could not hold all of them at once."""
+    """Divides the shapes, because the stores together could not hold all of them at once."""
     turns: list[list[str]] = [[]]
     for label in sorted(shapes, key=lambda label: SHAPES[label].bytes):
         if round_bytes([*turns[-1], label]) > ROUND_BYTES_MAX:
@@ -136,9 +144,9 @@ def main() -> None:
         engines: dict[str, Engine] = {}
         for name in arguments.stores:
             # Pools of their own keep a store from finding the source in the CPU's cache after another's turn.
-            pools = new_pools(is_for_daemon=name == "mooncake-daemon")
+            pools = new_pools(ALLOCATORS.get(name))
             if file and name in ours:
-                engines[name] = Engine(Quarry(cleanup, file, *pools, is_local=name == "quarry-local"), pools)
+                engines[name] = Engine(Quarry(cleanup, file, *pools, is_local=name != "quarry"), pools)
             else:
                 rival = start_rival(cleanup, name, pools, memory_gib << 30)
                 touch_memory(rival, pools[0], memory_gib)

@@ -8,7 +8,7 @@ verified outside the timed calls.
 """
 
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from time import perf_counter
 from typing import Any
 
@@ -27,10 +27,10 @@ REDIS_VIEW_BYTES_MIN = 64 << 10
 REDIS_REPLY_BYTES_MAX = 1 << 20
 
 
-def new_pools(is_for_daemon: bool = False) -> tuple[Any, Any]:
+def new_pools(allocate: Callable[[int], Any] | None = None) -> tuple[Any, Any]:
     """Returns a source with a pattern, and a zeroed target."""
-    if is_for_daemon:
-        source, target = (np.frombuffer(shared_memory(POOL_BYTES), "u1") for _ in range(2))
+    if allocate:
+        source, target = (np.frombuffer(allocate(POOL_BYTES), "u1") for _ in range(2))
     else:
         source, target = np.empty(POOL_BYTES, "u1"), np.empty(POOL_BYTES, "u1")
     source[:] = np.resize(np.arange(251, dtype="u1"), POOL_BYTES)
@@ -241,7 +241,7 @@ def connect(role: str, pools: tuple[Any, Any], address: str, detail: str | None 
 
 def main(role: str, *arguments: str) -> None:
     results, path = open_replies(), PathCheck(is_local=role == "local")
-    pools = new_pools(is_for_daemon=role == "daemon")
+    pools = new_pools(shared_memory if role == "daemon" else None)
     with local_path(is_allowed=role == "local"):
         store = connect(role, pools, *arguments)
         for number, line in enumerate(sys.stdin):

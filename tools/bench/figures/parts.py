@@ -110,6 +110,7 @@ class Part:
 def short_parts(is_tiny: bool) -> Iterator[Part]:
     """The calls of one client beside other stores. They change most often, so they can be measured alone."""
     yield Part(f"{PYTHON}/prefix.py --rounds {1 if is_tiny else 11}", timeout_seconds=600)
+    yield Part(f"{PYTHON}/local_weights.py --width {256 if is_tiny else 4096}")
     yield Part(f"{PYTHON}/compare.py {_calls(is_tiny)}", timeout_seconds=600)
     yield Part(f"{PYTHON}/breadth.py --rounds {1 if is_tiny else 3}", timeout_seconds=1200)
     full = "--memory-mib 512 --seconds 1" if is_tiny else "--memory-mib 2048 --seconds 10"

@@ -14,6 +14,7 @@ NAMES = {
     "mooncake": "Mooncake",
     "redis": "Redis",
     "quarry-local": "Quarry's local path",
+    "quarry-pool": "with Quarry's pool",
     "mooncake-daemon": "Mooncake's daemon",
     "mooncake-segment": "Mooncake's segment",
     "sockets": "plain sockets",
@@ -37,7 +38,13 @@ SHAPES = {
     "48x2MiB": "48 × 2 MiB",
     "32x2x1.25MiB": "32 × 2 × 1.25 MiB, grouped",
 }
-STEPS = {"miss": "lookup that misses", "lookup": "lookup that hits", "hit": "lookup and load", "store": "store"}
+STEPS = {
+    "miss": "lookup that misses",
+    "lookup": "lookup that hits",
+    "hit": "lookup and load",
+    "again": "the same again",
+    "store": "store",
+}
 SERVING_COLUMNS = {
     "cached": "cached tokens",
     "median_wait": "median s to the first token",
@@ -94,6 +101,7 @@ def all_tables(figures: Figures) -> dict[str, str]:
         "rates": _rates(figures),
         "failures": _failures(figures),
         "weights": _weights(figures),
+        "local-weights": _local_weights(figures),
         "servers": _servers(figures),
         "limited": _limited(figures),
     }
@@ -171,9 +179,11 @@ def sweep_case(workload: str, bottleneck: str, ranks: int) -> str:
 
 
 def _prompts(figures: Figures) -> Rows:
-    yield ["ms per prompt", *(NAMES[it] for it in CACHES + SAME_HOST)]
+    local, *rivals = SAME_HOST
+    stores = *CACHES, local, "quarry-pool", *rivals
+    yield ["ms per prompt", *(NAMES[it] for it in stores)]
     for step, shape in product(STEPS, SHAPES):
-        times = (number(figures.get(f"prefix/{store}/{step}/{shape}"), 1e-3) for store in CACHES + SAME_HOST)
+        times = (number(figures.get(f"prefix/{store}/{step}/{shape}"), 1e-3) for store in stores)
         yield [f"{STEPS[step]}: {SHAPES[shape]}", *times]
 
 
@@ -258,6 +268,13 @@ def _weights(figures: Figures) -> Rows:
             names = ("mib", "seconds", "raw_seconds", "received_per_byte")
             mib, own, raw, per_byte = (figures.get(f"weights/{case}/{name}") for name in names)
             yield [label, number(mib), number(own, 1e3), number(raw, 1e3), _ratio(raw, own), number(per_byte)]
+
+
+def _local_weights(figures: Figures) -> Rows:
+    yield ["call", "GiB/s", "over safetensors"]
+    for case, label in {"read_into": "`read_into`", "publish": "`publish`", "safetensors": "safetensors"}.items():
+        own, files = (figures.get(f"local-weights/{it}") for it in (case, "safetensors"))
+        yield [label, number(own), _ratio(own, files)]
 
 
 def _servers(figures: Figures) -> Rows:

@@ -18,7 +18,7 @@ from .results import FiguresError, Measured, Setup
 
 ROOT = Path(__file__).resolve().parents[3]
 TARGET = ROOT / os.environ.get("CARGO_TARGET_DIR", "target")
-PEERS = ["mooncake-transfer-engine-non-cuda==0.3.13.post1", "redis", "hiredis", "numpy"]
+PEERS = ["mooncake-transfer-engine-non-cuda==0.3.15", "redis", "hiredis", "numpy"]
 VERSIONS = """
 import platform
 from importlib.metadata import version
