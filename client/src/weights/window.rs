@@ -78,7 +78,10 @@ impl Window {
 
     /// The next batch, unless there is none or one of the `begun` batches must end first.
     pub(super) async fn next(&mut self, begun: usize) -> Result<Option<Batch>, FabricError> {
-        let Some(packs) = self.waiting.front().filter(|_| begun < self.batches_max) else { return Ok(None) };
+        if begun >= self.batches_max {
+            return Ok(None);
+        }
+        let Some(packs) = self.waiting.front() else { return Ok(None) };
         let bytes = bytes(packs);
         // The operation of an ended batch may not have let go of its memory yet.
         let mut rest = if begun == 0 { Some(self.memory.take(bytes).await?) } else { self.memory.try_take(bytes) };

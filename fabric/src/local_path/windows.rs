@@ -74,8 +74,10 @@ impl Windows {
         let open = open.as_mut().ok_or_else(refused)?;
         let window = open.window(key, Access::RemoteRead)?;
         // A descriptor exposes the whole file.
-        let file = window.memory.shared.as_ref().filter(|_| window.range.len() == window.memory.len());
-        let file = file.ok_or(ErrorKind::Unsupported)?;
+        if window.range.len() != window.memory.len() {
+            return Err(ErrorKind::Unsupported.into());
+        }
+        let file = window.memory.shared.as_ref().ok_or(ErrorKind::Unsupported)?;
         open.readers.retain(|known| known.strong_count() > 0 && known.as_ptr() != Arc::as_ptr(channel));
         open.readers.push(Arc::downgrade(channel));
         Ok((Place { file: file.number, base: window.base, range: window.range.clone() }, file.descriptor.try_clone()?))

@@ -10,8 +10,8 @@ use std::{collections::BTreeSet, path::Path};
 const LAYERS: [(&str, &str); 3] = [
     (
         "client/src",
-        "gather checksum types error metrics stats config session limits endpoints read write shared namespace client \
-         objects blocks weights",
+        "gather types error copiers checksum metrics stats config session limits endpoints read write shared namespace \
+         client objects blocks weights",
     ),
     (
         "datanode/src",
