@@ -20,7 +20,7 @@ from quarry_store._cluster.local import find_command
 
 IS_ON = "QUARRY_TEST_LIMITED" in os.environ
 # The names that tests use in clusters of their own.
-FIXED_NAMES = ("kv", "single", "saved")
+FIXED_NAMES = ("kv", "single", "saved", "models")
 
 _upcoming_names = [uuid.uuid4().hex for _ in range(24)]
 _clusters: list[LocalCluster] = []

@@ -254,8 +254,12 @@ def test_a_queue_of_hits_is_looked_up_in_jobs_of_one_round_trip(small: Start) ->
     prompts = [prompt(number, 200) for number in range(7)]
     serve(small(pool=1024), prompts)
     engine = small()
+    requests, manager = [engine.add(it) for it in prompts], engine.manager
     with spy(engine, "lookup") as lookup:
-        assert serve(engine, prompts) == [200] * 7
+        engine.step()
+        # If the heads' answers arrived within a step, only the requests after that moment would go on in it.
+        eventually(lambda: manager._poll() or not any(it.wait.unfinished_answer() for it in manager._waiting.values()))
+        assert [engine.finish(it) for it in requests] == [200 * BLOCK_TOKENS] * 7
     assert max(len(it.args[0]) for it in lookup.call_args_list) == 2048
 
 
