@@ -48,7 +48,8 @@ def overwrite(tensors: Tensors) -> None:
 
 
 def bytes_of(tensor: torch.Tensor) -> bytes:
-    dense = torch.empty(tensor.shape, dtype=tensor.dtype).copy_(tensor)
+    # A copy between devices can lose a lazy negation.
+    dense = torch.empty(tensor.shape, dtype=tensor.dtype).copy_(tensor.resolve_neg())
     return dense.reshape(-1).view(torch.uint8).numpy().tobytes()
 
 

@@ -94,18 +94,25 @@ class DeviceServer(Server):
     def wait_until_ready(self) -> None:
         self.wait_for_start("Application startup complete")
         if "QuarryConnector" in self.read_log():
-            # The connector shares nothing while it hashes the model's files.
-            self.wait_for_start("sharing as")
+            eventually(self._is_sharing, self.timeout)
+
+    def _is_sharing(self) -> bool:
+        """The connector shares nothing while it hashes the model's files, and logs the end with the next request."""
+        self.ask([1, 2], max_tokens=1)
+        return "sharing as" in self.read_log()
 
     def wait_for_start(self, pattern: str) -> re.Match[str]:
         """Waits for a line that the server logs while it starts."""
-        while not (match := re.search(pattern, self.read_log())):
-            if self.process.poll() is not None:
-                raise ServerError(f"{self.name} has exited\n{self.log_end()}")
-            if time.monotonic() > self._start_deadline:
-                raise ServerError(f"{self.name} has not logged {pattern!r} in time\n{self.log_end()}")
-            time.sleep(0.1)
-        return match
+
+        def find() -> re.Match[str] | None:
+            if not (match := re.search(pattern, self.read_log())):
+                if self.process.poll() is not None:
+                    raise ServerError(f"{self.name} has exited\n{self.log_end()}")
+                if time.monotonic() > self._start_deadline:
+                    raise ServerError(f"{self.name} has not logged {pattern!r} in time\n{self.log_end()}")
+            return match
+
+        return eventually(find, max(_START_SECONDS.values()) + 1)
 
     def request(self, method: str, path: str, body: Mapping[str, object] | None = None) -> bytes:
         try:
