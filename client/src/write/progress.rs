@@ -22,6 +22,12 @@ impl PoolProgress {
         *self.worked_at.lock() = Some(at);
     }
 
+    /// Whether a put has advanced since the last one was stored.
+    pub(crate) fn has_unstored_work(&self) -> bool {
+        let worked_at = *self.worked_at.lock();
+        worked_at > *self.stored_at.lock()
+    }
+
     pub(crate) fn last(&self) -> Option<Instant> {
         let worked_at = *self.worked_at.lock();
         worked_at.max(*self.stored_at.lock())

@@ -429,10 +429,13 @@ impl SlabPool {
             return error;
         }
         let holders: Vec<String> = self.status.arming.lock().iter().map(ToString::to_string).collect();
-        let cause = if holders.is_empty() {
-            session.control.leader_summary(self.key.shard.0)
-        } else {
+        let cause = if !holders.is_empty() {
             format!("it is granted, but its holder {} has not replied", holders.join(" and "))
+        } else if self.key.terms.pages && self.status.progress.has_unstored_work() {
+            // The shard grants further pages only as earlier ones are stored, so its leader is not at fault.
+            "the holders have not yet stored earlier pages".to_owned()
+        } else {
+            session.control.leader_summary(self.key.shard.0)
         };
         PutError::Deadline { last: format!("waiting for a slab: {cause}") }
     }
