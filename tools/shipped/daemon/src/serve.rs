@@ -227,7 +227,7 @@ pub async fn datanode(args: &DaemonArgs, log_format: Option<LogFormat>) -> Resul
     if config.populate {
         tokio::select! {
             () = shutdown.wait() => return Ok(()),
-            () = held_memory::wait_for(region_bytes, Memory::here) => {}
+            waited = held_memory::wait_for(region_bytes, Memory::here) => waited?,
         }
     }
     if let Some(why) = Memory::here().and_then(|memory| memory.shortage_warning(region_bytes)) {
