@@ -203,6 +203,10 @@ async fn data_nodes_without_a_host_label_find_their_machine_and_drain_at_a_stop(
     let (client, values) = durable(&cluster, 2).await;
     put_all(&values, 0..VALUES, BYTES).await;
     client.close().await.unwrap();
+    // A put just after the start may have missed the third node. Repair then separates its copies.
+    soon("the other host has the values", async || (journal(&cluster, THIRD).await.pages == VALUES).then_some(()))
+        .await;
+    wait_for_census(&cluster, "the copies are apart", |it| (it.values, it.crowded) == (VALUES, 0)).await;
 
     cluster.kill(FIRST, Signal::TERM).await.unwrap();
     let log = std::fs::read_to_string(cluster.log_file(FIRST)).unwrap();

@@ -96,6 +96,8 @@ async fn transfers_use_both_cards_and_no_call_fails_when_one_loses_its_link() {
     set_link(0, "up").await;
     soon("both links are used again", async || uses([true; 4]).await).await;
 
+    // The counters would also show what this client's connections still send.
+    client.close().await.unwrap();
     let without_card = builder(&cluster).rails(["tcp:lo"]).connect().await.unwrap();
     let over_tcp = without_card.namespace(&namespace.info().name).await.unwrap();
     assert_eq!(round_trip(&over_tcp, 6).await, [false; 4]);

@@ -35,7 +35,10 @@ limited() {
 local_path() {
     local suite skips=(--skip={a_data_node_listens_only_in_,puts_and_gets_use_every_rail_,blocked_fabric_fails_only_,a_bad_path_costs_only_})
     for suite in e2e faults abuse durable objects; do step "local-$suite" tools/suites run "$suite" "${skips[@]}"; done
-    step local-python tools/test-python --installed tests/test_{values,objects,blocks,buffers,asyncio}.py tests/engines
+    # These tests stall a read by freezing its data node, whose memory stays readable on the local path.
+    step local-python tools/test-python --installed tests/test_{values,objects,blocks,buffers,asyncio}.py tests/engines \
+        --deselect=tests/test_asyncio.py::test_{a_cancelled_get_never_writes_,cancelling_reads_fails_} \
+        --deselect=tests/engines/test_lmcache.py::test_a_stalled_cluster_
 }
 
 run_long() {
