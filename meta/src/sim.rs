@@ -48,7 +48,6 @@ use quarry_raft::{Group, GroupId, GroupStatus, Host, LogIndex, RaftError, RaftNo
 use quarry_wire::{
     ids::{GrantId, NamespaceId, NodeId, ShardId, SlotIndex, WriterId},
     key::Key,
-    sharing,
     units::LogTime,
 };
 use std::{
@@ -154,7 +153,7 @@ impl SimPageQueue {
     /// [`Queued`] if the turn has not come by `until`.
     pub async fn grant(
         &self,
-        (id, namespace, host): (WriterId, NamespaceId, sharing::Host),
+        (id, namespace, host): (WriterId, NamespaceId, quarry_sharing::Host),
         waited: Duration,
         until: Instant,
         place: impl FnOnce(&BTreeSet<NodeId>) -> (GrantId, Vec<NodeId>),

@@ -25,7 +25,6 @@ pub mod owner;
 pub mod page;
 pub mod region;
 pub mod runs;
-pub mod sharing;
 pub mod signed;
 pub mod units;
 pub mod version;

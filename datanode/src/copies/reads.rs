@@ -19,11 +19,11 @@ use futures::{
     stream::{self, BoxStream},
 };
 use quarry_proto::{convert::required, refusal::Refusal, v1};
+use quarry_sharing::Host;
 use quarry_wire::{
     attestation::Attestation,
     ids::Incarnation,
     page::{Content, Page, PageName},
-    sharing::Host,
 };
 use std::sync::Arc;
 use tokio::{

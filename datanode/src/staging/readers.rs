@@ -10,10 +10,8 @@
 //! A namespace always gets one reader.
 
 use super::headroom::{Headroom, TimedRead};
-use quarry_wire::{
-    ids::{NamespaceId, NodeId},
-    sharing::{Host, Rate, Shares, SlowHosts, Transfer},
-};
+use quarry_sharing::{Host, Rate, Shares, SlowHosts, Transfer};
+use quarry_wire::ids::{NamespaceId, NodeId};
 use std::{collections::BTreeMap, net::IpAddr, num::NonZeroU64, time::Duration};
 use tokio::time::Instant;
 

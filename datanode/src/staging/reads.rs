@@ -19,11 +19,11 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use quarry_fabric::{Activity, Memory};
 use quarry_proto::{refusal::Refusal, v1};
+use quarry_sharing::Host;
 use quarry_wire::{
     ids::NamespaceId,
     limits::{SLOW_HOSTS_MAX, STREAMED_BYTES_MAX},
     page::Page,
-    sharing::Host,
 };
 use std::{
     collections::{BTreeMap, BTreeSet},

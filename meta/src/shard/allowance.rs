@@ -16,10 +16,10 @@
 //!
 //! A dead writer's slots never settle, and would block the line. A probe then overtakes them, and they are written off.
 
+use quarry_sharing::Rate;
 use quarry_wire::{
     ids::{GrantId, NodeId, SlotIndex, WriterId},
     limits::GRANT_TTL_MAX,
-    sharing::Rate,
 };
 use std::{
     collections::{BTreeMap, BTreeSet},

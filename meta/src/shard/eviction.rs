@@ -6,7 +6,7 @@
 use crate::shard::{pin_limit::PinLimit, recent::RecentLeases};
 use parking_lot::Mutex;
 use quarry_meta_state::shard::{Pace, Shortage};
-use quarry_wire::{grant::Grant, limits::LEASE_MAX, sharing, units::LogTime};
+use quarry_wire::{grant::Grant, limits::LEASE_MAX, units::LogTime};
 use std::{
     collections::BTreeSet,
     mem,
@@ -103,7 +103,7 @@ pub(crate) struct Shortages {
 }
 
 /// Granted bytes per second.
-pub(super) type Rate = sharing::Rate<RATE_WINDOW_MS>;
+pub(super) type Rate = quarry_sharing::Rate<RATE_WINDOW_MS>;
 
 #[cfg(test)]
 mod tests {

@@ -9,9 +9,9 @@
 use super::allowance::{Allotment, Allowance, Company, GrantedSlab, PageRequest, Stored};
 use parking_lot::Mutex;
 use quarry_proto::v1;
+use quarry_sharing::{Host, Shares, SlowHosts, Transfer};
 use quarry_wire::{
     ids::{GrantId, NamespaceId, NodeId, SlotIndex, WriterId},
-    sharing::{Host, Shares, SlowHosts, Transfer},
     units::millis,
 };
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};

@@ -6,10 +6,8 @@
 
 use quarry_meta::sim::SimPageQueue;
 use quarry_raft::sim;
-use quarry_wire::{
-    ids::{GrantId, NamespaceId, NodeId, Ordinal, WriterId},
-    sharing::Host,
-};
+use quarry_sharing::Host;
+use quarry_wire::ids::{GrantId, NamespaceId, NodeId, Ordinal, WriterId};
 use std::{
     cell::{Cell, RefCell},
     collections::BTreeSet,

@@ -11,6 +11,7 @@ const SOURCES: &[&str] = &[
     "Cargo.toml",
     "Cargo.lock",
     "wire",
+    "sharing",
     "crashsafe",
     "encryption",
     "fabric",

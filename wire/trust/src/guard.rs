@@ -6,10 +6,10 @@ use quarry_proto::{refusal::Refusal, v1};
 use quarry_wire::{
     certificate::Role,
     ids::{NodeId, WriterId},
-    sharing::Host,
 };
 use std::{
     future::{Ready, ready},
+    net::IpAddr,
     sync::Arc,
     task::{Context, Poll},
 };
@@ -99,7 +99,7 @@ impl Caller {
 }
 
 /// The address from which the caller of `request` connects.
-pub fn remote_host<T>(request: &tonic::Request<T>) -> Host {
+pub fn remote_host<T>(request: &tonic::Request<T>) -> Option<IpAddr> {
     request.remote_addr().map(|address| address.ip().to_canonical())
 }
 

@@ -31,7 +31,8 @@ use parking_lot::Mutex;
 use quarry_fabric::Wait;
 use quarry_origin::{FailureKind, HeadReply, OriginError, OriginTime};
 use quarry_proto::{objects, refusal::Refusal, v1};
-use quarry_wire::{ids::NamespaceId, object::ObjectKey, sharing::Host};
+use quarry_sharing::Host;
+use quarry_wire::{ids::NamespaceId, object::ObjectKey};
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::{
     sync::OwnedSemaphorePermit,

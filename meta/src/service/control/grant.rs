@@ -40,11 +40,11 @@ use quarry_meta_state::{
     },
 };
 use quarry_proto::{convert, refusal::Refusal, v1};
+use quarry_sharing::Host;
 use quarry_wire::{
     grant::Grant,
     ids::{ExtentId, NamespaceId, NodeId, ShardId},
     limits::{EXTENT_BYTES, GRANT_TTL_MAX},
-    sharing::Host,
     units::{SlotCount, SlotSize, millis},
 };
 use std::{

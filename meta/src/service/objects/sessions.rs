@@ -23,12 +23,12 @@ use quarry_proto::{
     refusal::Refusal,
     v1::{self, publish_object_reply as published},
 };
+use quarry_sharing::Host;
 use quarry_trust::Caller;
 use quarry_wire::{
     ids::{NamespaceId, ShardId},
     limits::STREAMED_BYTES_MAX,
     object::SESSION_TTL,
-    sharing::Host,
     units::millis,
     version::Version,
 };

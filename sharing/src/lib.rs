@@ -2,6 +2,7 @@
 //!
 //! A data node's queue of readers and a shard's queue of writers use the same rules. [`Shares`] keeps namespaces
 //! equal, and [`SlowHosts`] finds the hosts that their own link limits. Callers supply the time.
+#![warn(missing_docs)]
 
 mod rate;
 mod shares;

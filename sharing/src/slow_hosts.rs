@@ -5,7 +5,7 @@
 //! without a quick one.
 
 use super::Host;
-use crate::ids::NodeId;
+use quarry_wire::ids::NodeId;
 use std::{
     collections::BTreeMap,
     net::IpAddr,
@@ -106,7 +106,8 @@ impl SlowHosts {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::rate::tests::start, *};
+    use super::*;
+    use crate::rate::tests::start;
 
     const SECOND: Duration = Duration::from_secs(1);
     const NODES: [NodeId; 2] = [NodeId(1), NodeId(2)];

@@ -7,7 +7,7 @@
 //! - If the total rate falls, the held namespace could have used more without harm. No one is held for a while.
 
 use super::Rate;
-use crate::ids::NamespaceId;
+use quarry_wire::ids::NamespaceId;
 use std::{
     collections::BTreeMap,
     time::{Duration, Instant},
@@ -134,7 +134,8 @@ fn beside(lead: f64, rival_connections: usize) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::rate::tests::start, *};
+    use super::*;
+    use crate::rate::tests::start;
 
     const MANY: NamespaceId = NamespaceId(1);
     const ONE: NamespaceId = NamespaceId(2);

@@ -33,7 +33,7 @@ impl<const WINDOW_MS: u64> Rate<WINDOW_MS> {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+pub(crate) mod tests {
     use super::*;
 
     #[expect(clippy::disallowed_methods, reason = "only the differences to this instant matter")]
