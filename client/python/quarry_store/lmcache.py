@@ -13,11 +13,11 @@ from functools import partial
 from itertools import compress
 from typing import Any
 
-from ._engines.faults import contained
-from ._engines.lmcache_compat import LMCACHE, remote_memory_tags, serde_config
-from ._engines.lmcache_keys import Keys
-from ._engines.lmcache_members import ADAPTER_MEMBERS, check_members
-from ._engines.lmcache_tasks import Result, Tasks, Work
+from ._kv.faults import contained
+from ._kv.lmcache.compat import LMCACHE, remote_memory_tags, serde_config
+from ._kv.lmcache.keys import Keys
+from ._kv.lmcache.members import ADAPTER_MEMBERS, check_members
+from ._kv.lmcache.tasks import Result, Tasks, Work
 from .blocks import BlockClient, Outcome, memory_at
 from .errors import ConfigurationError
 from .prometheus import export
@@ -29,9 +29,9 @@ with LMCACHE.importing():
     from lmcache.v1.distributed.l2_adapters.base import L2AdapterInterface
     from lmcache.v1.memory_management import MemoryObj
 
-    from ._engines.lmcache_admission import Admission
-    from ._engines.lmcache_repairs import Repairs
-    from ._engines.lmcache_server import Server
+    from ._kv.lmcache.admission import Admission
+    from ._kv.lmcache.repairs import Repairs
+    from ._kv.lmcache.server import Server
 
     check_members(ADAPTER_MEMBERS)
 

@@ -5,10 +5,10 @@ LMCache's own keys name a model only by its path, and omit a request's LoRA adap
 
 from typing import Any
 
-from ._engines.lmcache_compat import LMCACHE, check_vllm
-from ._engines.lmcache_marks import VOID_SALT
-from ._engines.lmcache_members import CONNECTOR_MEMBERS, check_members
-from ._engines.lmcache_ranks import mark_scheduler, mark_worker
+from ._kv.lmcache.compat import LMCACHE, check_vllm
+from ._kv.lmcache.marks import VOID_SALT
+from ._kv.lmcache.members import CONNECTOR_MEMBERS, check_members
+from ._kv.lmcache.ranks import mark_scheduler, mark_worker
 
 check_vllm()
 with LMCACHE.importing():
@@ -16,7 +16,7 @@ with LMCACHE.importing():
     from lmcache.integration.vllm.lmcache_mp_metadata import LMCacheMPRequestState
     from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
 
-    from ._engines.lmcache_salts import Salts
+    from ._kv.lmcache.salts import Salts
 
     check_members(CONNECTOR_MEMBERS)
 

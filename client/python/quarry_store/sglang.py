@@ -1,6 +1,6 @@
 """A storage backend for SGLang's HiCache. Each page of each host pool is one block. See docs/use/engines/sglang.md.
 
-SGLang looks up, loads and stores on three worker threads, so each call waits for its job. `sglang_scheduling` adds the
+SGLang looks up, loads and stores on three worker threads, so each call waits for its job. `_kv/sglang` adds the
 work on the scheduler's thread: it admits hits as the host pool has room, and stores the prefixes in use again.
 
 A page here is SGLang's state for a fixed number of tokens, and is named by a hash. Every model has the KV pool, and
@@ -14,9 +14,9 @@ from itertools import compress, islice
 from typing import Any, NoReturn
 
 from ._core.unused import UnusedCause
-from ._engines.faults import contained
-from ._engines.sglang_compat import HYBRID_CONTROLLER, SGLANG
-from ._engines.weights import name_setting
+from ._kv.faults import contained
+from ._kv.identity.sharing import name_setting
+from ._kv.sglang.compat import HYBRID_CONTROLLER, SGLANG
 from .blocks import SETTINGS, BlockClient, BlockKey
 from .errors import ConfigurationError
 from .prometheus import export
@@ -32,13 +32,13 @@ with SGLANG.importing(f"{HYBRID_CONTROLLER}.should_backup"):
     from sglang.srt.mem_cache.pool_host import HostKVCache
     from torch import Tensor
 
-    from ._engines.sglang_hits import candidate_pages, leading, needed_pages, restorable_lengths
-    from ._engines.sglang_keys import Keys, Scope
-    from ._engines.sglang_locks import Locks, Page
-    from ._engines.sglang_pace import Pace
-    from ._engines.sglang_pools import Pool, open_pool
-    from ._engines.sglang_scheduling import BACKENDS
-    from ._engines.sglang_weights import HOOKS
+    from ._kv.sglang.hits import candidate_pages, leading, needed_pages, restorable_lengths
+    from ._kv.sglang.keys import Keys, Scope
+    from ._kv.sglang.locks import Locks, Page
+    from ._kv.sglang.pace import Pace
+    from ._kv.sglang.pools import Pool, open_pool
+    from ._kv.sglang.scheduling import BACKENDS
+    from ._kv.sglang.weights import HOOKS
 
 __all__ = ["QuarryStorage"]
 

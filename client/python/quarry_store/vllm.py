@@ -1,6 +1,6 @@
 """A secondary tier for vLLM's `OffloadingConnector`. See docs/use/engines/vllm-tier.md.
 
-This file runs the tier's jobs, and `_engines/vllm_admission.py` decides which requests wait for them. The tier keeps a
+This file runs the tier's jobs, and `_kv/vllm/tier/admission.py` decides which requests wait for them. The tier keeps a
 request's answers until it runs or ends. vLLM serializes all calls, and only `drain_jobs` and `shutdown` wait.
 
 An exception would end the engine, so each call contains it. vLLM also waits for every job's result and for every
@@ -18,11 +18,10 @@ from itertools import compress
 from typing import Any
 
 from ._core.settings import parse_setting, seconds_setting
-from ._engines.faults import contained
-from ._engines.pace import EXTRA_WAIT_DEFAULT
-from ._engines.recent import REFRESH_SECONDS, RecentNames
-from ._engines.vllm_admission import Admission
-from ._engines.vllm_compat import (
+from ._kv.faults import contained
+from ._kv.pace import EXTRA_WAIT_DEFAULT
+from ._kv.recent import REFRESH_SECONDS, RecentNames
+from ._kv.vllm.compat import (
     VLLM,
     JobResult,
     Locality,
@@ -39,12 +38,13 @@ from ._engines.vllm_compat import (
     chunk_format,
     engine_config,
 )
-from ._engines.vllm_identity import describe
-from ._engines.vllm_keys import HOOKS, Keys
-from ._engines.vllm_lookups import Lookups
-from ._engines.vllm_request import Request
-from ._engines.vllm_room import Room
-from ._engines.vllm_tiering import Connector, Defer, Prompt, Walk
+from ._kv.vllm.identity import describe
+from ._kv.vllm.keys import HOOKS, Keys
+from ._kv.vllm.lookups import Lookups
+from ._kv.vllm.tier.admission import Admission
+from ._kv.vllm.tier.request import Request
+from ._kv.vllm.tier.room import Room
+from ._kv.vllm.tier.tiering import Connector, Defer, Prompt, Walk
 from .blocks import BlockClient, Job, Outcome, Queue
 from .prometheus import export
 

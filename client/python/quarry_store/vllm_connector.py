@@ -1,7 +1,7 @@
 """The connector for vLLM. See docs/use/engines/vllm.md.
 
 vLLM finds it by its name, through an entry point of this package. It is vLLM's own `OffloadingConnector`, with Quarry
-in the place of the CPU's cache. `_engines/vllm_connector` has its parts.
+in the place of the CPU's cache. `_kv/vllm/connector` has its parts.
 """
 
 import copy
@@ -10,22 +10,22 @@ from collections.abc import Mapping
 from typing import Any
 
 # This checks vLLM's release, so it precedes the imports from vLLM.
-from ._engines.vllm_connector.compat import VLLM
+from ._kv.vllm.connector.compat import VLLM
 
 # isort: split
 from vllm.distributed.kv_transfer.kv_connector.v1.offloading_connector import OffloadingConnector
 from vllm.v1.kv_offload.base import OffloadingSpec
 from vllm.v1.kv_offload.factory import OffloadingSpecFactory
 
-from ._engines.identity import show_log
-from ._engines.vllm_connector import layout, metrics
-from ._engines.vllm_connector.manager import Manager
-from ._engines.vllm_connector.settings import Settings, read_settings, vllm_settings
-from ._engines.vllm_connector.worker import Worker
-from ._engines.vllm_evidence import starting_core
-from ._engines.vllm_hosts import Hosts, view_of_files
-from ._engines.vllm_identity import describe
-from ._engines.vllm_keys import Keys
+from ._kv.identity.digest import show_log
+from ._kv.vllm.connector import layout, metrics
+from ._kv.vllm.connector.manager import Manager
+from ._kv.vllm.connector.settings import Settings, read_settings, vllm_settings
+from ._kv.vllm.connector.worker import Worker
+from ._kv.vllm.evidence import starting_core
+from ._kv.vllm.hosts import Hosts, view_of_files
+from ._kv.vllm.identity import describe
+from ._kv.vllm.keys import Keys
 from .errors import ConfigurationError
 
 __all__ = ["QuarryConnector"]

@@ -9,9 +9,9 @@ from unittest.mock import patch
 
 import pytest
 
-from quarry_store._engines.fingerprint import fingerprint, is_snapshot
-from quarry_store._engines.model_files import examine
-from quarry_store._engines.weights import Evidence
+from quarry_store._kv.identity.fingerprint import fingerprint, is_snapshot
+from quarry_store._kv.identity.model_files import examine
+from quarry_store._kv.identity.sharing import Evidence
 from support import MIB, link_blobs, payload
 
 
@@ -48,8 +48,8 @@ def test_one_bit_makes_another_model(model: Path, name: str, offset: int) -> Non
 
 
 def test_every_span_of_every_thread_counts(model: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quarry_store._engines.fingerprint._SPAN_BYTES", 4)
-    monkeypatch.setattr("quarry_store._engines.fingerprint._READ_BYTES", 2)
+    monkeypatch.setattr("quarry_store._kv.identity.fingerprint._SPAN_BYTES", 4)
+    monkeypatch.setattr("quarry_store._kv.identity.fingerprint._READ_BYTES", 2)
     (model / "model-1.safetensors").unlink()
     seen = {fingerprint(str(model))}
     for offset in range(100):
@@ -123,7 +123,7 @@ def test_files_are_no_evidence_after_a_change_on_their_path(model: Path, change:
 
 
 def test_a_change_during_the_hashing_is_seen(model: Path) -> None:
-    with patch("quarry_store._engines.model_files.fingerprint", lambda _: flip(model / "config.json", 0) or "hash"):
+    with patch("quarry_store._kv.identity.model_files.fingerprint", lambda _: flip(model / "config.json", 0) or "hash"):
         assert "config.json' changed" in examine([str(model)], now()).gap
 
 

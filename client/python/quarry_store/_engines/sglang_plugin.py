@@ -8,7 +8,7 @@ def register() -> None:
     if not (url := os.environ.get("QUARRY_WEIGHTS", "").strip()):
         return
     try:
-        from .live.sglang_server import install
+        from .._weights.live.sglang_server import install
 
         install(url)
     except Exception as error:

@@ -9,8 +9,8 @@ def register() -> None:
     from vllm.model_executor.model_loader import register_model_loader
     from vllm.v1.engine.core import EngineCoreProc
 
-    from .live.vllm_gate import quarry_close_gate, quarry_open_gate
-    from .live.vllm_loader import QuarryLoader
+    from .._weights.live.vllm_gate import quarry_close_gate, quarry_open_gate
+    from .._weights.live.vllm_loader import QuarryLoader
 
     # A second call finds the name taken.
     with suppress(ValueError):

@@ -30,7 +30,7 @@ from quarry_store import (
     Weights,
 )
 from quarry_store._cluster.local import find_command
-from quarry_store._engines.live.source import Source
+from quarry_store._weights.live.source import Source
 from ranks import Failure, Group
 from support import MIB, eventually
 

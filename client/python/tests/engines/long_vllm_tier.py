@@ -13,7 +13,7 @@ from vllm.v1.core.sched.interface import PauseState
 from vllm.v1.request import RequestStatus
 
 from quarry_store import LocalCluster, Namespace
-from quarry_store._engines.vllm_search import HEAD_CHUNKS
+from quarry_store._kv.vllm.search import HEAD_CHUNKS
 from quarry_store.errors import ConfigurationError
 from support import ROOT, eventually, frozen, nodes
 from vllm_rig import BLOCK_TOKENS, Engine, Start, attention, folder, prompt, serve, start, step_until_running

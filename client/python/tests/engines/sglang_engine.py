@@ -31,7 +31,7 @@ from sglang.srt.runtime_context import SpawnRanks, get_context, get_serving, pub
 from sglang.srt.server_args import ServerArgs
 
 from quarry_store import LocalCluster, Namespace
-from quarry_store._engines.sglang_compat import buffers_of
+from quarry_store._kv.sglang.compat import buffers_of
 from sglang_models import WINDOW_PAGES, cache_parameters, device_pool
 from support import code_blocks, eventually, payload
 

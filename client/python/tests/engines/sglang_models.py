@@ -12,7 +12,7 @@ from sglang.srt.mem_cache.deepseek_v4_memory_pool import DeepSeekV4TokenToKVPool
 from sglang.srt.mem_cache.swa_memory_pool import SWAKVPool
 from sglang.srt.mem_cache.unified_cache.component_type import ComponentType
 
-from quarry_store._engines.sglang_compat import SGLANG
+from quarry_store._kv.sglang.compat import SGLANG
 
 IS_OLD = SGLANG.is_before((1, 0))
 PAGE = 64

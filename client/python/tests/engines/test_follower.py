@@ -14,10 +14,10 @@ import torch
 
 import quarry_store
 from quarry_store import LocalCluster, LostError, TensorInfo, Weights
-from quarry_store._engines.live.fit import check_fit, check_scales
-from quarry_store._engines.live.follower import Follower
-from quarry_store._engines.live.source import Source
-from quarry_store._engines.live.stage import Needs, Stage
+from quarry_store._weights.live.fit import check_fit, check_scales
+from quarry_store._weights.live.follower import Follower
+from quarry_store._weights.live.source import Source
+from quarry_store._weights.live.stage import Needs, Stage
 from support import MIB, eventually, frozen, nodes
 
 ROWS = 512

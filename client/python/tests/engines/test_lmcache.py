@@ -30,9 +30,9 @@ from prometheus_client import REGISTRY
 
 import quarry_store
 from quarry_store import LocalCluster, Namespace
-from quarry_store._engines.lmcache_compat import LMCACHE
-from quarry_store._engines.lmcache_marks import VOID_SALT, mark, marked_server, salt_prefix, salt_suffix
-from quarry_store._engines.lmcache_members import ADAPTER_MEMBERS, CONNECTOR_MEMBERS, check_members
+from quarry_store._kv.lmcache.compat import LMCACHE
+from quarry_store._kv.lmcache.marks import VOID_SALT, mark, marked_server, salt_prefix, salt_suffix
+from quarry_store._kv.lmcache.members import ADAPTER_MEMBERS, CONNECTOR_MEMBERS, check_members
 from quarry_store.blocks import BlockClient, BlockStats, Queue
 from quarry_store.errors import ConfigurationError
 from quarry_store.lmcache import QuarryL2Adapter
@@ -323,7 +323,7 @@ def test_hits_stop_waiting_for_an_engine_that_reads_nothing(start: Start, monkey
     assert reader.manager.wait_prefetch_status(unread, 60)
 
     for patience in (0.05, 3600):
-        monkeypatch.setattr("quarry_store._engines.lmcache_admission._PATIENCE", patience)
+        monkeypatch.setattr("quarry_store._kv.lmcache.admission._PATIENCE", patience)
         assert reader.fetch(second) == [0]
     assert reader.stats().unused == {"no_room": 20}
     assert reader.collect(unread) == reader.fetch(second) == [10]
@@ -343,7 +343,7 @@ def test_requests_for_one_document_share_one_load(start: Start) -> None:
 def test_a_conversation_in_use_regains_its_lost_beginning(
     start: Start, namespace: Namespace, monkeypatch: pytest.MonkeyPatch, use: str, serde: dict[str, str] | None
 ) -> None:
-    monkeypatch.setattr("quarry_store._engines.lmcache_repairs._TRUST_SECONDS", 1e-6)
+    monkeypatch.setattr("quarry_store._kv.lmcache.repairs._TRUST_SECONDS", 1e-6)
     server, other = start(serde=serde), start(serde=serde)
     assert server.fetch(row(3)) == [0]
     assert server.store(row(3))
@@ -472,8 +472,8 @@ def test_chunks_load_into_memory_that_the_lazy_allocator_added(start: Start, mon
 
 
 def test_abandoned_lookups_leave_bounded_state(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quarry_store._engines.lmcache_tasks._RESULTS_MAX", 4)
-    monkeypatch.setattr("quarry_store._engines.lmcache_keys._LAYOUTS_MAX", 4)
+    monkeypatch.setattr("quarry_store._kv.lmcache.tasks._RESULTS_MAX", 4)
+    monkeypatch.setattr("quarry_store._kv.lmcache.keys._LAYOUTS_MAX", 4)
     adapter = start().adapter
     for model in range(10):
         task = adapter.submit_lookup_and_lock_task(row(1, model_name=str(model)).keys, {0: SMALL})
@@ -534,7 +534,7 @@ def test_the_release_is_checked_at_the_start(cluster: LocalCluster, namespace: N
 
         def start(version):
             lmcache.__version__ = version
-            for module in ("quarry_store.lmcache", "quarry_store._engines.lmcache_compat"):
+            for module in ("quarry_store.lmcache", "quarry_store._kv.lmcache.compat"):
                 sys.modules.pop(module, None)
             config = PluginL2AdapterConfig("quarry_store.lmcache", "QuarryL2Adapter", settings)
             try:
@@ -567,7 +567,7 @@ def test_the_check_sees_the_attributes_that_a_constructor_sets() -> None:
 def test_the_check_has_every_private_member_that_the_source_uses() -> None:
     package = Path(quarry_store.__file__).parent
     used = set()
-    for file in [*package.glob("lmcache*.py"), *package.glob("_engines/lmcache_*.py")]:
+    for file in [*package.glob("lmcache*.py"), *package.glob("_kv/lmcache/*.py")]:
         tree = list(ast.walk(ast.parse(file.read_text())))
         attributes = [it for it in tree if isinstance(it, ast.Attribute)]
         own = {it.attr for it in attributes if isinstance(it.ctx, ast.Store)}
@@ -575,7 +575,7 @@ def test_the_check_has_every_private_member_that_the_source_uses() -> None:
         used |= {it.attr for it in attributes if ast.unparse(it.value) != "self" or it.attr not in own}
         imports = [it for it in tree if isinstance(it, ast.ImportFrom) and not it.level]
         used |= {name.name for it in imports for name in it.names}
-        if file.name != "lmcache_members.py":
+        if file.name != "members.py":
             used |= {it.value for it in tree if isinstance(it, ast.Constant) and isinstance(it.value, str)}
 
     checked = {name for names in (ADAPTER_MEMBERS | CONNECTOR_MEMBERS).values() for name in names}

@@ -17,9 +17,9 @@ from vllm_rig import FULL, PROMPT, Adjust, Engine, model_config, new_core, write
 # isort: split
 from vllm.lora.request import LoRARequest
 
-from quarry_store._engines.lmcache_marks import is_shared, marked_server
-from quarry_store._engines.lmcache_ranks import mark_scheduler, mark_worker
-from quarry_store._engines.lmcache_salts import Salts
+from quarry_store._kv.lmcache.marks import is_shared, marked_server
+from quarry_store._kv.lmcache.ranks import mark_scheduler, mark_worker
+from quarry_store._kv.lmcache.salts import Salts
 from quarry_store.errors import ConfigurationError
 
 

@@ -1,7 +1,7 @@
 """The estimates by which an adapter chooses between loading and computing."""
 
-from quarry_store._engines.pace import ComputeRate, LoadRate
-from quarry_store._engines.recent import RecentNames
+from quarry_store._kv.pace import ComputeRate, LoadRate
+from quarry_store._kv.recent import RecentNames
 
 
 def test_overlapping_computations_count_their_time_once_and_idle_time_never() -> None:

@@ -16,9 +16,10 @@ import pytest
 import torch
 
 from quarry_store import LocalCluster, Namespace
-from quarry_store._engines import sglang_config, sglang_weights
-from quarry_store._engines.sglang_compat import SGLANG
-from quarry_store._engines.sglang_weights import HOOKS
+from quarry_store._kv.sglang import config as sglang_config
+from quarry_store._kv.sglang import weights as sglang_weights
+from quarry_store._kv.sglang.compat import SGLANG
+from quarry_store._kv.sglang.weights import HOOKS
 from quarry_store.errors import ConfigurationError
 from quarry_store.sglang import QuarryStorage
 from sglang_engine import CONFIG, Engine, Start, starter

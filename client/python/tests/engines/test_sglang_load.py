@@ -15,9 +15,9 @@ from sglang.srt.mem_cache.utils import get_storage_hash_str
 from sglang.srt.runtime_context import get_memory
 
 from quarry_store import LocalCluster, Namespace
-from quarry_store._engines.sglang_refresh import INTERVAL_STEPS
-from quarry_store._engines.sglang_room import Room
-from quarry_store._engines.sglang_scheduling import SCHEDULER_HOOKS
+from quarry_store._kv.sglang.refresh import INTERVAL_STEPS
+from quarry_store._kv.sglang.room import Room
+from quarry_store._kv.sglang.scheduling import SCHEDULER_HOOKS
 from sglang_engine import starter
 from sglang_models import PAGE
 from sglang_queue import Scheduler, copy_with_torch, prompt

@@ -22,9 +22,10 @@ from sglang.srt.server_args import ServerArgs
 
 import sglang_engine
 from quarry_store import LocalCluster, Namespace
-from quarry_store._engines import sglang_files, sglang_weights
-from quarry_store._engines.sglang_ranks import Ranks
-from quarry_store._engines.weights import Evidence
+from quarry_store._kv.identity.sharing import Evidence
+from quarry_store._kv.sglang import files as sglang_files
+from quarry_store._kv.sglang import weights as sglang_weights
+from quarry_store._kv.sglang.ranks import Ranks
 from sglang_engine import Engine, Start, starter
 from sglang_models import PAGE
 from support import link_blobs

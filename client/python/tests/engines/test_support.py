@@ -6,10 +6,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from quarry_store._engines.faults import contained
-from quarry_store._engines.hooks import Call, Hooks
-from quarry_store._engines.plain import plain
 from quarry_store._engines.releases import Engine
+from quarry_store._kv.faults import contained
+from quarry_store._kv.identity.hooks import Call, Hooks
+from quarry_store._kv.identity.plain import plain
 from quarry_store.errors import ConfigurationError
 from support import eventually
 

@@ -5,8 +5,8 @@ import random
 import pytest
 import torch
 
-from quarry_store._engines.tensor_sums import of_all_ranks, sum_tensors
-from quarry_store._engines.weights import Evidence
+from quarry_store._kv.identity.sharing import Evidence
+from quarry_store._kv.identity.tensor_sums import of_all_ranks, sum_tensors
 
 ROW_BYTES = 65_536
 
@@ -23,7 +23,7 @@ def total(tensor: torch.Tensor) -> str:
 
 @pytest.fixture(autouse=True)
 def small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quarry_store._engines.tensor_sums._PIECE_BYTES", 2 * ROW_BYTES)
+    monkeypatch.setattr("quarry_store._kv.identity.tensor_sums._PIECE_BYTES", 2 * ROW_BYTES)
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float8_e4m3fn, torch.float32, torch.uint8])

@@ -8,7 +8,7 @@ from vllm.v1.request import RequestStatus
 
 from limited import limited_writer
 from quarry_store import LocalCluster, Namespace
-from quarry_store._engines.vllm_compat import VLLM
+from quarry_store._kv.vllm.compat import VLLM
 from quarry_store.errors import ConfigurationError
 from support import damage, eventually, frozen, nodes, payload
 from vllm_rig import CHUNK_BYTES, CHUNK_TOKENS, FULL, HYBRID, LATENT, Layers, Start, folder, spy, start

@@ -166,7 +166,7 @@ def test_the_pool_keeps_up_with_full_steps_whose_blocks_are_reused(
 ) -> None:
     # The GPU has blocks for two steps, and a third takes those of the first while their copy is running.
     sizes = {"pool_bytes": pool_steps and pool_steps * 33 * 2 * BLOCK_BYTES, "gpu_bytes": 130 * BLOCK_BYTES}
-    with patch("quarry_store._engines.vllm_connector.settings._POOL_BYTES_MIN", 0):
+    with patch("quarry_store._kv.vllm.connector.settings._POOL_BYTES_MIN", 0):
         engine = small(adjust=step_tokens(1024), model=SMALL | {"max_model_len": 1040}, **sizes)
     rank, prompts = engine.ranks[0], [prompt(number, 64) for number in range(10)]
     # Without a lookup, no step is idle.
@@ -239,7 +239,7 @@ def test_hits_wait_for_the_pool_with_their_locks_while_a_miss_passes(small: Star
 def test_many_requests_for_one_document_look_up_and_load_each_chunk_once(small: Start) -> None:
     serve(small(), [prompt(0, 200)])
     engine = small()
-    with patch("quarry_store._engines.vllm_connector.stores.time", monotonic=lambda: 600.0):
+    with patch("quarry_store._kv.vllm.connector.stores.time", monotonic=lambda: 600.0):
         assert serve(engine, [prompt(0, 200)] * 32) == [200] * 32
     assert (engine.moved(), engine.counted("blocks_unused_hits")) == ((100, 100, 0), {})
 
@@ -307,7 +307,7 @@ def test_a_hit_on_the_gpu_is_copied_again_only_if_quarry_has_lost_it(small: Star
     def later_turn(blocks: int) -> int:
         """Returns the chunks that it has stored."""
         before = home.moved()[2]
-        with patch("quarry_store._engines.vllm_connector.stores.time", monotonic=lambda: time.monotonic() + blocks):
+        with patch("quarry_store._kv.vllm.connector.stores.time", monotonic=lambda: time.monotonic() + blocks):
             serve(home, [prompt(0, blocks)])
         return home.moved()[2] - before
 
@@ -439,7 +439,7 @@ def second_host(path: Path) -> dict[str, Any]:
 def test_the_files_of_every_host_count(small: Start, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     equal, stale = write_model(tmp_path / "equal"), write_model(tmp_path / "stale", b"old weights")
     serve(small(), [prompt(0, 4)])
-    with patch("quarry_store._engines.vllm_hosts._POLL_SECONDS", 0):
+    with patch("quarry_store._kv.vllm.hosts._POLL_SECONDS", 0):
         assert [serve(small(**second_host(it)), [prompt(0, 4)]) for it in (equal, stale)] == [[4], [0]]
     assert caplog.text.count("files differ between the hosts of ranks 0 and 1") == 1
 
@@ -460,7 +460,7 @@ def test_a_lora_from_a_folder_is_private_across_hosts(
     (tmp_path / "adapter_model.safetensors").write_bytes(b"weights")
     copied = write_model(tmp_path / "model")
     for _ in range(2):
-        with patch("quarry_store._engines.vllm_hosts._POLL_SECONDS", 0):
+        with patch("quarry_store._kv.vllm.hosts._POLL_SECONDS", 0):
             engine = small(**second_host(copied))
         request = engine.request(prompt(0, 4))
         request.lora_request = LoRARequest("sql", 1, str(tmp_path))

@@ -12,7 +12,7 @@ from vllm.platforms.interface import DeviceCapability
 
 import quarry_store
 from quarry_store import Namespace
-from quarry_store._engines import vllm_compat
+from quarry_store._kv.vllm import compat as vllm_compat
 from quarry_store.errors import ConfigurationError
 from vllm_either import IS_CONNECTOR, start
 from vllm_rig import CHUNK_TOKENS, HIT, Start, folder, setting, tensor_parallel
@@ -99,7 +99,7 @@ def test_cards_separate_only_quantized_kv(start: Start) -> None:
     def reused(kv_dtype: str, fp8_dtype: torch.dtype, capability: int) -> int | None:
         card = Mock(device_name="cuda", fp8_dtype=lambda: fp8_dtype)
         card.get_device_capability.return_value = DeviceCapability(capability, 0)
-        with patch("quarry_store._engines.vllm_identity.current_platform", card):
+        with patch("quarry_store._kv.vllm.identity.current_platform", card):
             return start(adjust=setting("cache_config", "cache_dtype", kv_dtype)).run()
 
     h100, mi300, b200 = (torch.float8_e4m3fn, 9), (torch.float8_e4m3fnuz, 9), (torch.float8_e4m3fn, 10)
@@ -136,15 +136,16 @@ def test_a_setting_of_the_wrong_type_is_refused(start: Start, settings: dict[str
 
 def test_the_check_at_the_start_names_each_private_member_that_the_tier_uses() -> None:
     package = Path(quarry_store.__file__).parent
-    source = "".join(file.read_text() for file in [package / "vllm.py", *(package / "_engines").glob("vllm_*.py")])
-    own = re.findall(r"(?:\bself\.|\bdef |from \.)(_[a-z]\w*)", source)
+    files = [*package.glob("_kv/vllm/*.py"), *package.glob("_kv/vllm/tier/*.py")]
+    source = "".join(file.read_text() for file in [package / "vllm.py", package / "_engines/vllm_plugin.py", *files])
+    own = re.findall(r"(?:\bself\.|\bdef |from \.+)(_[a-z]\w*)", source)
     used = set(re.findall(r"\.(_[a-z]\w*)", source)).difference(own)
     assert used == {call.rpartition(".")[2] for call in vllm_compat._CALLS if "._" in call}
 
 
 def test_the_connector_uses_no_private_member_of_vllm() -> None:
     package = Path(quarry_store.__file__).parent
-    files = [package / "vllm_connector.py", *(package / "_engines/vllm_connector").glob("*.py")]
+    files = [package / "vllm_connector.py", *(package / "_kv/vllm/connector").glob("*.py")]
     for source in (file.read_text() for file in files):
         own = re.findall(r"(?:\bself\.(?=\w+(?:: .*)? = )|\bdef |from \.+)(_[a-z]\w*)", source)
         assert set(re.findall(r"\.(_[a-z]\w*)", source)) <= set(own)

@@ -15,8 +15,9 @@ from vllm.v1.core.sched.interface import PauseState
 from vllm.v1.engine.core import CheckpointState
 
 from quarry_store import Namespace
-from quarry_store._engines import model_files, vllm_keys
-from quarry_store._engines.vllm_keys import HOOKS
+from quarry_store._kv.identity import model_files
+from quarry_store._kv.vllm import keys as vllm_keys
+from quarry_store._kv.vllm.keys import HOOKS
 from vllm_either import start
 from vllm_rig import CHUNK_TOKENS, HIT, Engine, Start, folder, setting, tensor_parallel, write_model
 
@@ -34,7 +35,7 @@ def loading(weights: int) -> object:
 
 def hiding() -> object:
     """The kernels of all engines keep a layer's weights outside its tensors."""
-    return patch("quarry_store._engines.tensor_sums._hides_weights", return_value=True)
+    return patch("quarry_store._kv.identity.tensor_sums._hides_weights", return_value=True)
 
 
 def sums(engine: Engine) -> int:

@@ -123,7 +123,7 @@ class Rank:
         # Pages that no test touches cost nothing.
         tensors = allocate_kv_cache(cache, "cpu", layout, allocate=lambda size: torch.empty(size, dtype=torch.int8))
         self.connector = KVConnectorFactory.create_connector(config, KVConnectorRole.WORKER, cache)
-        with patch("quarry_store._engines.vllm_connector.pool.get_device_runtime", lambda: self.device):
+        with patch("quarry_store._kv.vllm.connector.pool.get_device_runtime", lambda: self.device):
             self.connector.register_kv_caches(tensors)
         self.worker = quarry_of(self.connector).connector_worker.worker
 

@@ -44,8 +44,8 @@ from vllm.v1.request import Request
 from vllm.v1.structured_output import StructuredOutputManager
 
 from quarry_store import LocalCluster, Namespace
-from quarry_store._engines.vllm_compat import VLLM
-from quarry_store._engines.vllm_tiering import Connector
+from quarry_store._kv.vllm.compat import VLLM
+from quarry_store._kv.vllm.tier.tiering import Connector
 from support import MIB, code_blocks, eventually, payload
 
 Layers = list[Any]

@@ -40,9 +40,9 @@ from vllm.v1.outputs import KVConnectorOutput, ModelRunnerOutput
 from vllm.v1.request import Request
 from vllm.v1.structured_output import StructuredOutputManager
 
-from quarry_store._engines.lmcache_marks import VOID_SALT, is_shared, marked_server
-from quarry_store._engines.vllm_keys import HOOKS
-from quarry_store._engines.weights import Evidence
+from quarry_store._kv.identity.sharing import Evidence
+from quarry_store._kv.lmcache.marks import VOID_SALT, is_shared, marked_server
+from quarry_store._kv.vllm.keys import HOOKS
 from support import code_blocks, eventually
 
 BLOCK_TOKENS = 16
@@ -199,7 +199,7 @@ def chunks() -> Chunks:
 @pytest.fixture
 def start(tmp_path: Path, chunks: Chunks, monkeypatch: pytest.MonkeyPatch) -> Start:
     monkeypatch.setattr(lmcache_mp_connector, "LMCacheMPSchedulerAdapter", SchedulerAdapter)
-    monkeypatch.setattr("quarry_store._engines.model_files._SMALL_MODEL_SECONDS", 60)
+    monkeypatch.setattr("quarry_store._kv.identity.model_files._SMALL_MODEL_SECONDS", 60)
     ModelRegistry.register_model("EmptyForCausalLM", EmptyForCausalLM)
     kv_cache_utils.init_none_hash(sha256)
     folder = write_model(tmp_path / "model")
@@ -300,7 +300,7 @@ def test_a_prefix_from_before_the_weights_were_identified_is_shared_afterwards(
     start: Start, chunks: Chunks, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     files: Future[Evidence] = Future()
-    monkeypatch.setattr("quarry_store._engines.vllm_keys.examine_files", lambda _: files)
+    monkeypatch.setattr("quarry_store._kv.vllm.keys.examine_files", lambda _: files)
     engine = start()
     engine.add()
     engine.step()

@@ -1,0 +1,1 @@
+"""The parts of the backend for SGLang's hierarchical cache."""

@@ -1,0 +1,111 @@
+"""One rank's slices of the next version in host memory, from where a pause copies them without the network."""
+
+import time
+from collections.abc import Callable, Collection, Iterator, Sequence
+from concurrent.futures import Future
+from typing import Any, TypeAlias
+
+from ..._core.background import in_background
+from ..._core.device import on_host
+from ..handle import HeldVersion
+from ..slices import Slice, TensorInfo
+from .fit import check_fit
+from .source import Source, logger
+
+Box: TypeAlias = tuple[tuple[int, int], ...]
+"""The start and the end of a slice in each dimension."""
+Needs: TypeAlias = Callable[[dict[str, TensorInfo]], dict[str, Sequence[Box]]]
+"""Chooses the slices that a rank needs of a version's tensors."""
+
+FETCHING, STAGED = "fetching", "staged"
+# A stream keeps about this much in memory, or one larger tensor.
+_STREAM_BYTES = 1 << 30
+
+
+def whole(info: TensorInfo) -> Box:
+    return tuple((0, length) for length in info.shape)
+
+
+def whole_tensors(tensors: dict[str, TensorInfo]) -> dict[str, Sequence[Box]]:
+    return {name: [whole(info)] for name, info in tensors.items()}
+
+
+def stream(version: HeldVersion, names: Collection[str]) -> Iterator[tuple[str, Any]]:
+    """Yields tensors in new memory, because a model may keep the ones that it is given."""
+    group: dict[str, Any] = {}
+    size = 0
+    for number, name in enumerate(names, 1):
+        dtype, shape = version.tensors[name]
+        group[name] = on_host(shape, dtype)
+        size += group[name].nbytes
+        if size >= _STREAM_BYTES or number == len(names):
+            version.read_into(group)
+            yield from group.items()
+            group, size = {}, 0
+
+
+class Stage:
+    """Only the engine's thread calls it. With `reuses_memory`, the engine must copy whatever it takes.
+
+    The memory is pinned for `device`.
+    """
+
+    def __init__(self, source: Source, needs: Needs, *, reuses_memory: bool, device: Any = None) -> None:
+        self._source, self._needs, self._reuses_memory, self._device = source, needs, reuses_memory, device
+        self._job: tuple[str, Future[None]] | None = None
+        self._first: tuple[Any, dict[str, TensorInfo]] | None = None
+        self.tensors: dict[str, TensorInfo] = {}
+        """All tensors of the staged version."""
+        self.slices: dict[tuple[str, Box], Any] = {}
+
+    def expect(self, config: Any, first: HeldVersion) -> None:
+        """From now on, stages only versions that fit the one with which the model has started."""
+        self._first = config, first.tensors
+
+    def advance(self, version: str) -> str:
+        """Starts to fetch a version, and never waits. Returns `FETCHING`, `STAGED`, or why the fetch has failed."""
+        if self._job is None or (self._job[0] != version and self._job[1].done()):
+            self._job = version, in_background(lambda: self._open_and_fetch(version))
+        if self._job[0] != version or not self._job[1].done():
+            return FETCHING
+        if error := self._job[1].exception():
+            self._job = None
+            return str(error) or repr(error)
+        return STAGED
+
+    def fill(self, version: HeldVersion) -> None:
+        """Fetches a version on this thread, after any fetch that is still running."""
+        if self._job is not None:
+            self._job[1].exception()
+        self._job = None
+        self._fetch(version)
+
+    def take(self, version: str) -> None:
+        """Checks that all slices of `version` are here, and verified. The caller then copies them."""
+        if self._job is None or self._job[0] != version or not self._job[1].done() or self._job[1].exception():
+            raise RuntimeError(f"version {version} is not staged")
+        self._job = None
+
+    def _open_and_fetch(self, version: str) -> None:
+        with self._source.weights.open(version) as held:
+            if self._first is not None:
+                check_fit(*self._first, held.tensors)
+            self._fetch(held)
+
+    def _fetch(self, version: HeldVersion) -> None:
+        began = time.monotonic()
+        spare = self.slices if self._reuses_memory else {}
+        self.tensors, self.slices = version.tensors, {}
+        targets: dict[str, list[Slice]] = {}
+        for name, boxes in self._needs(self.tensors).items():
+            dtype, shape = self.tensors[name]
+            for box in boxes:
+                memory = spare.pop((name, box), None)
+                if memory is None or memory.dtype != dtype:
+                    memory = on_host((end - start for start, end in box), dtype, self._device)
+                self.slices[name, box] = memory
+                targets.setdefault(name, []).append(Slice(memory, [start for start, _ in box], shape))
+        spare.clear()
+        version.read_into(targets)
+        mib = sum(it.nbytes for it in self.slices.values()) / 2**20
+        logger.info("Quarry staged %.1f MiB of version %s in %.2f s.", mib, version.id, time.monotonic() - began)
