@@ -52,7 +52,6 @@ SETTINGS: Mapping[str, type] = {
     "budget": float,
     "lock_ttl": float,
     "lease_hits": bool,
-    "key_format": int,
     "window_bytes": int,
     "provider": str,
     "fabric_bind": str,
@@ -147,8 +146,6 @@ class BlockClient:
 
     With `lease_hits`, a lookup is about twice as fast, but a block that vanishes in the next half second can be loaded
     for only 2 s. Turn it on for an engine that recomputes after a failed load.
-
-    `key_format` has no effect, and accepts only 2.
     """
 
     def __init__(
@@ -159,13 +156,8 @@ class BlockClient:
         budget: float = 1.0,
         lock_ttl: float = 60.0,
         lease_hits: bool = False,
-        key_format: int = 2,
         **options: Unpack[Options],
     ) -> None:
-        if key_format != 2:
-            raise ConfigurationError(
-                f"the Quarry setting key_format is {key_format!r}, but only format 2 is supported: remove the setting"
-            )
         logs.start()
         self.namespace: str = namespace
         """The namespace's name."""

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from quarry_store import ConfigurationError, InvalidArgumentError, LocalCluster, Namespace
+from quarry_store import InvalidArgumentError, LocalCluster, Namespace
 from quarry_store.blocks import BlockClient
 from support import MIB, payload
 
@@ -22,20 +22,6 @@ def test_the_stored_keys_never_change(blocks: BlockClient, namespace: Namespace,
     assert blocks.store(blocks.keys("a", ["bc"], group=group), [[b"k", b"v"]]).wait().ok == [True]
     assert list(namespace.list()) == [f"kv1/{tag}ba7816bf8f01cfea414140de5dae2223"]
     assert blocks.lookup(blocks.keys(b"ab", [b"c"], group=group)).wait().ok == [True]
-
-
-@pytest.mark.parametrize("setting", [2, "2", None])
-def test_the_setting_key_format_2_changes_nothing(blocks: BlockClient, cluster: LocalCluster, setting: object) -> None:
-    assert blocks.store(["block"], [b"bytes"]).wait().ok == [True]
-    config = {"cluster": cluster.file, "namespace": blocks.namespace, "budget": 60, "key_format": setting}
-    with BlockClient.from_config(config) as reader:
-        assert reader.lookup(["block"]).wait().ok == [True]
-
-
-@pytest.mark.parametrize("key_format", [1, 3])
-def test_another_key_format_is_refused(cluster: LocalCluster, key_format: int) -> None:
-    with pytest.raises(ConfigurationError, match=f"key_format is {key_format}, .* remove the setting"):
-        BlockClient(cluster.file, key_format=key_format)
 
 
 @pytest.mark.parametrize("group", [None, "model"])

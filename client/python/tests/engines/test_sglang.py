@@ -54,9 +54,9 @@ def test_a_second_instance_loads_the_pages_of_the_first(start: Start, model: str
     assert reader.storage.client.locked == 0
 
 
-def test_a_page_is_one_value_and_the_setting_key_format_changes_nothing(start: Start, namespace: Namespace) -> None:
+def test_a_page_is_one_value(start: Start, namespace: Namespace) -> None:
     assert len(start().store()) == len(list(namespace.list())) == 6
-    assert start(settings={"key_format": 2}).lookup() == 6
+    assert start().lookup() == 6
 
 
 def test_a_hit_of_several_batches_is_not_shortened(start: Start) -> None:

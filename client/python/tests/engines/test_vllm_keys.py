@@ -43,7 +43,6 @@ if not IS_CONNECTOR:
     DIFFERENT["tensor parallel size"] = tensor_parallel(2, canonical=False)
     DIFFERENT["canonical layout"] = tensor_parallel(1, canonical=True)
 ALIKE = {
-    "the setting of 0.4.0": {"key_format": 2},
     "a revision of a folder": {"model": {"revision": "v2"}},
     "CPU memory": {"cpu_chunks": 8},
     "GPU memory": {"adjust": setting("cache_config", "gpu_memory_utilization", 0.5)},
