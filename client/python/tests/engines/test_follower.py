@@ -17,7 +17,7 @@ from quarry_store import LocalCluster, LostError, TensorInfo, Weights
 from quarry_store._weights.live.fit import check_fit, check_scales
 from quarry_store._weights.live.follower import Follower
 from quarry_store._weights.live.source import Source
-from quarry_store._weights.live.stage import Needs, Stage
+from quarry_store._weights.live.stage import Needs, Progress, Stage
 from support import MIB, eventually, frozen, nodes
 
 ROWS = 512
@@ -40,7 +40,7 @@ class TwoRanks:
         self.numbers: set[int] = set()
         self.during_pause = contextmanager(lambda: iter([None]))
 
-    async def stage(self, version: str) -> list[str]:
+    async def stage(self, version: str) -> list[Progress]:
         return [stage.advance(version) for stage in self.stages]
 
     async def pause(self) -> None:
@@ -113,7 +113,7 @@ def test_a_lost_version_leaves_the_server_alone_and_is_reported_to_the_trainer(o
         with serving(own_cluster) as engine:
             fetch, lost = engine.stage, threading.Event()
 
-            async def fetch_after_the_loss(version: str) -> list[str]:
+            async def fetch_after_the_loss(version: str) -> list[Progress]:
                 await asyncio.to_thread(lost.wait)
                 return await fetch(version)
 

@@ -31,9 +31,9 @@ class Rank:
             yield from stream(held, held.tensors)
             self._record(held.id)
 
-    def answer(self, scheduler: Any, method: str, version: str) -> str:
+    def answer(self, scheduler: Any, method: str, version: str) -> object:
         """Runs one call of the front end."""
-        calls: dict[str, Callable[[], str | None]] = {
+        calls: dict[str, Callable[[], object]] = {
             "quarry_version": lambda: self.version,
             "quarry_stage": lambda: self._stage.advance(version),
             "quarry_flush": lambda: None if scheduler.flush_cache(empty_cache=False) else "busy",

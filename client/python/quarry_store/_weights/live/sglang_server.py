@@ -12,6 +12,7 @@ from ...errors import ConfigurationError
 from .follower import Follower
 from .sglang_rank import HANDLER, Rank
 from .source import Source
+from .stage import Progress
 
 SGLANG = Engine("SGLang", "sglang", (1, 0, 1), (1, 0, 1), why_not_older="take no weight updates from a plug-in")
 
@@ -88,7 +89,7 @@ class _Engine:
     def __init__(self, manager: Any) -> None:
         self._manager = manager
 
-    async def stage(self, version: str) -> list[str]:
+    async def stage(self, version: str) -> list[Progress]:
         return await self.on_ranks("quarry_stage", version)
 
     async def pause(self) -> None:
@@ -111,7 +112,7 @@ class _Engine:
     async def resume(self) -> None:
         await self._manager.model_update_lock.release_writer()
 
-    async def on_ranks(self, method: str, version: str = "") -> list[str]:
+    async def on_ranks(self, method: str, version: str = "") -> list[Any]:
         self._manager.auto_create_handle_loop()
         replies = await self._manager.rpc_communicator(RpcReqInput(method=method, parameters={"version": version}))
         return [answer for reply in replies for answer in json.loads(reply.message)]

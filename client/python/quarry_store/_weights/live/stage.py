@@ -3,7 +3,7 @@
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import Future
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, TypedDict
 
 from ..._core.background import in_background
 from ..._core.device import on_host
@@ -17,9 +17,15 @@ Box: TypeAlias = tuple[tuple[int, int], ...]
 Needs: TypeAlias = Callable[[dict[str, TensorInfo]], dict[str, Sequence[Box]]]
 """Chooses the slices that a rank needs of a version's tensors."""
 
-FETCHING, STAGED = "fetching", "staged"
 # A stream keeps about this much in memory, or one larger tensor.
 _STREAM_BYTES = 1 << 30
+
+
+class Progress(TypedDict):
+    """One rank's fetch of a version. It is a dictionary, because the engines send it between their processes."""
+
+    is_staged: bool
+    failure: str | None
 
 
 def whole(info: TensorInfo) -> Box:
@@ -62,16 +68,16 @@ class Stage:
         """From now on, stages only versions that fit the one with which the model has started."""
         self._first = config, first.tensors
 
-    def advance(self, version: str) -> str:
-        """Starts to fetch a version, and never waits. Returns `FETCHING`, `STAGED`, or why the fetch has failed."""
+    def advance(self, version: str) -> Progress:
+        """Starts to fetch a version, and never waits. After a failure, the next call starts again."""
         if self._job is None or (self._job[0] != version and self._job[1].done()):
             self._job = version, in_background(lambda: self._open_and_fetch(version))
         if self._job[0] != version or not self._job[1].done():
-            return FETCHING
+            return Progress(is_staged=False, failure=None)
         if error := self._job[1].exception():
             self._job = None
-            return str(error) or repr(error)
-        return STAGED
+            return Progress(is_staged=False, failure=str(error) or repr(error))
+        return Progress(is_staged=True, failure=None)
 
     def fill(self, version: HeldVersion) -> None:
         """Fetches a version on this thread, after any fetch that is still running."""

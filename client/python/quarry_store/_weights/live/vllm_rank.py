@@ -18,7 +18,7 @@ from ..handle import HeldVersion
 from ..slices import Slice, TensorInfo
 from .fit import check_scales
 from .source import logger
-from .stage import Box, Stage, stream, whole, whole_tensors
+from .stage import Box, Progress, Stage, stream, whole, whole_tensors
 from .vllm_settings import Settings
 
 VLLM = Engine("vLLM", "vllm", (0, 36), (0, 36), why_not_older="cannot plan which slices of the weights a rank needs")
@@ -99,7 +99,7 @@ class Rank:
                 self._stage.fill(held)
             self._load(model, held.id, None)
 
-    def stage(self, version: str) -> str:
+    def stage(self, version: str) -> Progress:
         return self._stage.advance(version)
 
     def apply(self, worker: Any, version: str) -> None:

@@ -4,6 +4,7 @@ import asyncio
 from typing import Any
 
 from .follower import Follower
+from .stage import Progress
 from .vllm_settings import APPLY, LOAD_FORMAT, Settings
 
 _POLL_SECONDS = 0.02
@@ -54,7 +55,7 @@ class _Engine:
     def __init__(self, client: Any, *, resumes: bool) -> None:
         self._client, self._resumes = client, resumes
 
-    async def stage(self, version: str) -> list[str]:
+    async def stage(self, version: str) -> list[Progress]:
         return await self.on_workers("quarry_stage", version)
 
     async def pause(self) -> None:
