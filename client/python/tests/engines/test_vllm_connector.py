@@ -42,7 +42,7 @@ from vllm.v1.metrics.prometheus import unregister_vllm_metrics
 from vllm.v1.request import RequestStatus
 
 from quarry_store.vllm_connector import QuarryConnector
-from vllm_ranks_rig import Device, Ranks, start
+from vllm_ranks_rig import Device, Ranks, Stream, start
 
 __all__ = ["folder", "start"]
 
@@ -485,6 +485,25 @@ def test_an_engine_that_wakes_up_remembers_its_update_and_has_left_the_device_be
     engine.scheduler.connector.set_xfer_handshake_metadata_pp_aware({(0, 0): rank.connector.get_handshake_metadata()})
     engine.finish(request)
     assert serve(engine, [prompt(0, 4)]) == [0]
+
+
+def test_the_rows_of_a_copy_that_may_still_land_are_never_used_again(small: Start) -> None:
+    serve(small(), [prompt(0, 4)])
+    engine = small(pool=8)
+
+    def cached_blocks(seed: int) -> int:
+        request = engine.add(prompt(seed, 4))
+        engine.step_until(lambda: not engine.scheduler.has_requests())
+        assert len(engine.ranks[0].worker._free_rows) == 6
+        return engine.cached_tokens[request] // BLOCK_TOKENS
+
+    # vLLM gives such a copy up, and cannot tell whether the device has.
+    with patch.object(Stream, "done", side_effect=OSError("the device is gone")):
+        assert cached_blocks(1) == 0
+    assert cached_blocks(0) == 4
+    with pytest.raises(OSError, match="the device is gone"):
+        engine.close()
+    assert serve(small(), [prompt(1, 4)]) == [0]
 
 
 def test_a_multi_connector_needs_the_policy_that_recomputes(start: Start) -> None:

@@ -181,9 +181,10 @@ class Worker(OffloadingWorker):
             job.copies.remove(result.job_id)
             if result.fatal:
                 # The device may still write to these rows, so they never become free.
-                self._fail(pieces)
-                del self._free_rows[-sum(len(it.rows) for it in pieces) :]
-            elif not result.success:
+                for piece in pieces:
+                    self._used_rows[job.is_load] -= len(piece.rows)
+                    piece.rows = []
+            if not result.success:
                 self._fail(pieces)
             else:
                 (self._release if job.is_load else self._transfer)(pieces)
