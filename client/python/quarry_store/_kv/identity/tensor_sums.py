@@ -13,6 +13,7 @@ from typing import Any
 
 import torch
 
+from ..._core.device import pieces
 from .sharing import Evidence
 
 _WORD_BYTES = 4
@@ -100,21 +101,10 @@ class _Summer:
         factors, products = self._on_device[tensor.device]
 
         sums = []
-        for piece in _pieces(tensor):
+        for piece in pieces(tensor, _PIECE_BYTES // tensor.itemsize):
             words = _as_rows(piece)
             sums.append(torch.mul(words, factors, out=products[: len(words)]).sum(dim=1))
         return bytes(torch.cat(sums).cpu().numpy())
-
-
-def _pieces(tensor: torch.Tensor) -> Iterator[torch.Tensor]:
-    """Views of at most `_PIECE_BYTES`. They depend on the tensor's shape, and not on its strides."""
-    if tensor.nbytes <= _PIECE_BYTES:
-        yield tensor
-    elif tensor[0].nbytes <= _PIECE_BYTES:
-        yield from tensor.split(_PIECE_BYTES // tensor[0].nbytes)
-    else:
-        for part in tensor:
-            yield from _pieces(part)
 
 
 def _as_rows(piece: torch.Tensor) -> torch.Tensor:
