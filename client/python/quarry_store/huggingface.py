@@ -19,13 +19,13 @@ from typing import Any
 from transformers import TrainerCallback
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
+from ._checkpoints.folder import METADATA, TIMEOUT, Folder, put_options
+from ._checkpoints.saves import unique_name
 from ._core.ranks import Ranks
 from ._native import Rules
 from ._object_stat import ObjectStat
 from ._objects.options import PutOptions, Seconds, ttl_seconds
 from ._objects.run import Checkpoint, Run
-from ._objects.saves import unique_name
-from .dcp._folder import METADATA, TIMEOUT, Folder, put_options
 from .errors import InvalidArgumentError, ObjectNotFoundError, QuarryError, UploadTimeoutError
 
 _STATE = "trainer_state.json"

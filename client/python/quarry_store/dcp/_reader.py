@@ -15,6 +15,7 @@ from torch.distributed.checkpoint.metadata import Metadata, StorageMeta
 from torch.distributed.checkpoint.planner import LoadPlan, LoadPlanner
 from torch.distributed.checkpoint.storage import StorageReader
 
+from .._checkpoints.folder import METADATA, TIMEOUT, Folder
 from .._core.calls import complete, step
 from .._core.ranks import Ranks
 from .._native import Rules
@@ -22,7 +23,6 @@ from .._objects.handles import Objects
 from .._objects.run import Checkpoint, Run
 from ..errors import ConflictError, ObjectNotFoundError
 from ._arena import arena
-from ._folder import METADATA, TIMEOUT, Folder
 from ._load import Load
 from ._scatter import Scatter
 from ._storage import FolderStorage, finished

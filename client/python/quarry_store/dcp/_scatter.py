@@ -5,11 +5,11 @@ from collections.abc import Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import NamedTuple, Self
 
+from .._checkpoints.folder import Folder
 from .._core.calls import complete
 from .._native import PAGE_BYTES
 from .._objects.reader import Opened
 from ..errors import IntegrityError
-from ._folder import Folder
 
 _THREADS = 8
 """A read of a small tensor has one page in flight, so this many keep as many data nodes at work."""

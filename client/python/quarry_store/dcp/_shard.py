@@ -11,6 +11,7 @@ from typing import Any, NamedTuple, Self
 
 import torch
 
+from .._checkpoints.folder import Folder
 from .._core import device
 from .._core.buffers import shared
 from .._core.calls import complete
@@ -19,7 +20,6 @@ from .._native import PAGE_BYTES
 from .._object_stat import ObjectStat
 from .._objects.options import PutOptions
 from . import _format
-from ._folder import Folder
 
 _PAGES_IN_FLIGHT = 16
 """The client sends this many pages at once. Its frames for them take 64 MiB."""

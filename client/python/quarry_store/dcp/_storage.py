@@ -5,7 +5,7 @@ from typing import Any
 
 import torch
 
-from ._folder import Folder
+from .._checkpoints.folder import Folder
 
 
 class FolderStorage:

@@ -21,14 +21,14 @@ from torch.distributed.checkpoint.planner import SavePlan, SavePlanner
 from torch.distributed.checkpoint.staging import AsyncStager
 from torch.distributed.checkpoint.storage import StorageWriter, WriteResult
 
-from .._objects.background import log_failed_save
+from .._checkpoints.background import log_failed_save
+from .._checkpoints.folder import TIMEOUT, Folder, put_options
+from .._checkpoints.saves import shard_name
 from .._objects.handles import Objects
 from .._objects.options import UPLOAD_TIMEOUT, Seconds, ttl_seconds
 from .._objects.run import Run
-from .._objects.saves import shard_name
 from ..errors import InvalidArgumentError, NoSpaceError, QuarryError
 from . import _format
-from ._folder import TIMEOUT, Folder, put_options
 from ._shard import Shard
 from ._storage import FolderStorage, finished, has_methods_of
 

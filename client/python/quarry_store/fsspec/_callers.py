@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Literal, TypeAlias, get_args
 
-from .._objects.background import log_failed_save
+from .._checkpoints.background import log_failed_save
 from ..errors import InvalidArgumentError
 
 Caller: TypeAlias = Literal["detect", "torch", "torchtitan", "other"]

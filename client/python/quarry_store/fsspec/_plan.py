@@ -16,10 +16,10 @@ from fsspec import AbstractFileSystem
 from fsspec.asyn import AsyncFileSystem
 from fsspec.implementations.local import LocalFileSystem
 
+from .._checkpoints.by_url._names import DRAFT, WAITING, is_marker
+from .._checkpoints.by_url._rules import warn
 from .._native import Objects, Rules
 from .._objects.options import PutOptions
-from ._names import DRAFT, WAITING, is_marker
-from ._rules import warn
 
 Order: TypeAlias = Literal["markers last", "any"]
 """How the files of a checkpoint arrive: in one call that sorts them, or one by one."""

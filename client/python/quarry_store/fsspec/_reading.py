@@ -6,9 +6,9 @@ from typing import Any
 from fsspec.spec import AbstractBufferedFile
 
 from .._core.calls import complete
+from .._objects.entry import Entry
 from .._objects.reader import Cursor
 from ..errors import ConflictError
-from ._entry import Entry
 
 
 class ReadFile(AbstractBufferedFile):

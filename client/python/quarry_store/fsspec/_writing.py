@@ -5,7 +5,7 @@ PyTorch checkpoint follow rules. Its shards are the `.distcp` files with the ten
 makes it count as complete, and so may appear only when all shards exist. These files arrive in three ways:
 
 - Torch saves them: it writes the shards, then `.metadata.tmp`, and renames that to `.metadata`. See `_saves`.
-- In the `Order` "markers last", one call copies the shards first. `_checkpoints` refuses a marker that lacks one.
+- In the `Order` "markers last", one call copies the shards first. `_markers` refuses a marker that lacks one.
 - In the `Order` "any", separate calls copy them. `_copies` holds an early marker back until the last shard arrives.
 """
 
@@ -18,16 +18,16 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Literal, Self
 
+from .._checkpoints.by_url import _copies, _markers, _outage, _saves
+from .._checkpoints.by_url._markers import NO_PARTS, Parts
+from .._checkpoints.by_url._names import DRAFT, METADATA, TORCH_SHARD, is_marker, is_shard
 from .._core.buffers import Data, source
 from .._core.calls import Blocking, Steps, complete
 from .._objects import handles
+from .._objects.entry import Entry
 from .._objects.options import PutOptions
 from .._objects.writer import Put
-from . import _checkpoints, _copies, _outage, _saves
 from ._callers import Caller, is_leaving_block, reported_to_trainer
-from ._checkpoints import NO_PARTS, Parts
-from ._entry import Entry
-from ._names import DRAFT, METADATA, TORCH_SHARD, is_marker, is_shard
 from ._plan import Order
 
 BUFFER_BYTES = 256 << 10
@@ -45,7 +45,7 @@ def _prepare(entry: Entry, options: PutOptions, order: Order) -> Steps[PutOption
     entry.check_key()
     if order == "any" and (is_shard(entry.name) or entry.name == METADATA):
         return (yield from _copies.prepare(entry, options))
-    return (yield from _checkpoints.prepare(entry, options))
+    return (yield from _markers.prepare(entry, options))
 
 
 def _conclude(entry: Entry, options: PutOptions, order: Order) -> Steps[None]:
@@ -60,7 +60,7 @@ def _conclude(entry: Entry, options: PutOptions, order: Order) -> Steps[None]:
 def put(entry: Entry, data: Data, options: PutOptions) -> Steps[None]:
     """Stores bytes for fsspec's `pipe`, which writes its markers last."""
     if is_marker(entry.key):
-        yield from _checkpoints.put_marker(entry, bytes(source(data)), options)
+        yield from _markers.put_marker(entry, bytes(source(data)), options)
         return
     prepared = yield from _prepare(entry, options, "markers last")
     with entry.errors():
@@ -107,7 +107,7 @@ class Draft:
             is_exclusive = options.get("if_absent") or not entry.objects.overwrite
             if is_exclusive and (yield from _outage.stat_for_write(entry)):
                 raise FileExistsError(errno.EEXIST, "the object exists", entry.path)
-            return cls(entry, bytearray(), lambda content: _checkpoints.put_marker(entry, content, options, parts))
+            return cls(entry, bytearray(), lambda content: _markers.put_marker(entry, content, options, parts))
         return cls(entry, (yield from _create(entry, prepared)), lambda _: _conclude(entry, options, order))
 
     @classmethod

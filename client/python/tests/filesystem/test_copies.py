@@ -13,8 +13,8 @@ import pytest
 from fsspec import AbstractFileSystem
 
 from quarry_store import InvalidArgumentError, LocalCluster, Objects, Run
+from quarry_store._objects.entry import Entry
 from quarry_store.fsspec import _writing
-from quarry_store.fsspec._entry import Entry
 from support import run_python
 
 SHARDS = ["__0_0.distcp", "__1_0.distcp"]

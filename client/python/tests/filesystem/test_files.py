@@ -18,8 +18,8 @@ from fsspec import AbstractFileSystem
 
 from quarry_store import Client, ConflictError, DeadlineError, LocalCluster, Namespace, Objects, UnavailableError
 from quarry_store._native import PAGE_BYTES
-from quarry_store.fsspec import _entry, _ranges, _writing
-from quarry_store.fsspec._entry import Entry
+from quarry_store._objects.entry import Entry, Memory
+from quarry_store.fsspec import _ranges, _writing
 from support import code_blocks, payload, run_python
 
 OPENERS: dict[str, tuple[Callable[[AbstractFileSystem, str], Any], str | bytes]] = {
@@ -366,8 +366,8 @@ def test_the_first_lookup_finds_a_file_in_a_namespace_that_was_just_replaced(
 def test_a_replaced_namespace_is_opened_again_and_inherits_no_notes_on_another_origin(
     fs: fsspec.AbstractFileSystem, client: Client, once: Objects, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(_entry, "REOPEN_AFTER", 0)
-    notes = _entry.Memory[str]()
+    monkeypatch.setattr("quarry_store._objects.entry.REOPEN_AFTER", 0)
+    notes = Memory[str]()
     notes.set(fsspec.asyn.sync(fs.loop, fs._entry, f"{once.name}/run"), "empty")
     client.delete_namespace(once.name)
     client.create_objects(once.name, origin=f"folder://{once.name}-other").put("file", b"new")

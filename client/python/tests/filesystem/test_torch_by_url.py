@@ -19,11 +19,11 @@ from fsspec import AbstractFileSystem
 from torch.distributed.checkpoint.fsspec_filesystem import FsspecWriter
 
 from quarry_store import Client, InvalidArgumentError, LocalCluster, Objects, Run
+from quarry_store._checkpoints.by_url import _names
 from quarry_store._core.calls import Steps
 from quarry_store._native import Rules
+from quarry_store._objects.entry import Entry
 from quarry_store.dcp import QuarryReader, QuarryWriter
-from quarry_store.fsspec import _names
-from quarry_store.fsspec._entry import Entry
 from support import eventually, payload, run_python
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")

@@ -19,7 +19,7 @@ from losses.actions import Action, Resume, Wait, data_of
 from losses.draws import History
 from losses.oracle import ARRIVING, Finding, Intent, Oracle
 from losses.world import TIMEOUT, TTL, CommandError, Site, World, place_of
-from quarry_store.fsspec import _rules
+from quarry_store._checkpoints.by_url import _rules
 
 _REFUSALS = (qs.QuarryError, OSError, CommandError, ClientError, CheckpointException)
 

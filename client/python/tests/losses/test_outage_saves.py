@@ -12,8 +12,8 @@ from torch.distributed.checkpoint.fsspec_filesystem import FsspecReader, FsspecW
 
 from losses.world import TIMEOUT, CommandError, Site, Space, World
 from quarry_store import BatchError, QuarryError
+from quarry_store._checkpoints.by_url import _outage, _saves
 from quarry_store.dcp import QuarryReader, load_latest
-from quarry_store.fsspec import _outage, _saves
 from support import eventually
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning", "ignore:the origin of .* is unreachable")

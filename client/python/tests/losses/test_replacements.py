@@ -11,8 +11,8 @@ from torch.distributed.checkpoint.fsspec_filesystem import FsspecWriter
 
 from losses.world import SLOW_BYTES_PER_SECOND, TIMEOUT, CommandError, Site, Space, World
 from quarry_store import QuarryError
+from quarry_store._checkpoints.by_url import _rules
 from quarry_store.dcp import QuarryReader, QuarryWriter
-from quarry_store.fsspec import _rules
 from support import eventually
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning", "ignore:the origin of .* is unreachable")

@@ -7,15 +7,15 @@ from typing import Any, TypeVar, cast
 
 from fsspec.asyn import AsyncFileSystem, get_loop
 
+from ..._checkpoints.by_url import _overwrites, _rules
+from ..._checkpoints.by_url._overwrites import OpenSource, Overwrite
 from ..._core.calls import Steps, complete_async
 from ..._core.settings import Location, Options, Settings, resolve
 from ..._native import Rules, RunWatch
+from ..._objects.entry import Entry
 from ..._objects.options import UPLOAD_TIMEOUT, PutOptions, Terms
 from ...errors import InvalidArgumentError
-from .. import _overwrites, _rules
 from .._callers import Caller, check_caller, is_torchtitan
-from .._entry import Entry
-from .._overwrites import OpenSource, Overwrite
 from .._plan import Pair, Plan
 
 T = TypeVar("T")

@@ -14,13 +14,13 @@ from typing import Any
 
 from fsspec.asyn import sync
 
+from ..._checkpoints.by_url import _markers, _outage, _rules
+from ..._checkpoints.by_url._names import is_marker, is_shard
 from ..._core.calls import complete_async
 from ..._native import Rules
 from ..._object_stat import ObjectStat
-from .. import _checkpoints, _outage, _rules
+from ..._objects.entry import Entry
 from .._callers import overwrites_by_rm
-from .._entry import Entry
-from .._names import is_marker, is_shard
 from .._plan import folders_above
 from .base import Base
 
@@ -114,13 +114,13 @@ class Deletes(Base):
             _outage.note_marker(entry, exists=False)
 
         async def release(shard: str) -> None:
-            await complete_async(_checkpoints.release_shards(await locate(shard)))
+            await complete_async(_markers.release_shards(await locate(shard)))
 
         pending: list[str] = []
         for indices in Rules.delete_rounds(paths):
             # While the origin still has a marker, deleting its parts would leave a checkpoint that only looks complete.
             if pending:
-                raise _checkpoints.pending_error(min(pending))
+                raise _markers.pending_error(min(pending))
             due = [paths[index] for index in indices]
             # Even a marker without parts beside it goes first, because its list may name files in other folders.
             await self._each(delete, filter(is_marker, due))

@@ -6,11 +6,12 @@ from typing import Any
 from fsspec.compression import compr
 from fsspec.core import get_compression
 
+from ..._checkpoints.by_url import _markers, _outage, _saves
+from ..._checkpoints.by_url._names import METADATA, is_marker
 from ..._core.calls import complete
-from .. import _checkpoints, _compression, _outage, _saves, _writing
+from ..._objects.entry import Entry
+from .. import _compression, _writing
 from .._callers import is_torch, is_torchtitan, reported_to_trainer
-from .._entry import Entry
-from .._names import METADATA, is_marker
 from .._reading import ReadFile
 from .._writing import Draft, WriteFile
 from .base import Base
@@ -67,7 +68,7 @@ class Files(Base):
         file = ReadFile(self, entry, block_size, options)
         # Every rank opens the marker. Only one that the cluster does not have lacks the versions of its shards.
         if file.details["state"] is None and is_marker(entry.key) and is_torch(self._caller):
-            complete(_checkpoints.check_not_replaced(entry))
+            complete(_markers.check_not_replaced(entry))
         if entry.name == METADATA and is_torch(self._caller):
             _outage.note_marker(entry, exists=True)
             # Any other program may load an earlier step only to evaluate it.

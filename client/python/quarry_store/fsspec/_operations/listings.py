@@ -13,12 +13,12 @@ from typing import Any
 
 from fsspec.asyn import sync
 
+from ..._checkpoints.by_url import _outage, _saves
+from ..._checkpoints.by_url._names import is_marker
 from ..._core.calls import Steps, complete, complete_async
+from ..._objects.entry import Details, Entry, folder_details, is_of_deleted_namespace, namespace_names
 from ...errors import InvalidArgumentError
-from .. import _outage, _saves
 from .._callers import is_torch, reported_to_trainer
-from .._entry import Details, Entry, folder_details, is_of_deleted_namespace, namespace_names
-from .._names import is_marker
 from .base import Base
 
 

@@ -10,13 +10,13 @@ from typing import Any
 
 from fsspec.asyn import sync
 
+from ..._checkpoints.by_url import _markers, _overwrites, _rules, _saves
+from ..._checkpoints.by_url._markers import Parts
+from ..._checkpoints.by_url._names import is_commit, is_marker
 from ..._core.calls import Steps, complete_async
 from ..._native import Rules
 from ..._object_stat import ObjectStat
-from .. import _checkpoints, _overwrites, _rules, _saves
 from .._callers import reported_to_trainer
-from .._checkpoints import Parts
-from .._names import is_commit, is_marker
 from .._plan import Pair, Plan, plan_copy, warn_of_folder
 from .._writing import Draft
 from .deletes import Deletes, needs_recursive
@@ -78,7 +78,7 @@ class Moves(Deletes):
         # The copy of a marker names the copies of its parts. It keeps the time of its save, which orders a run.
         parts = Parts()
         if is_marker(source.key) and is_marker(target.key):
-            listed = await complete_async(_checkpoints.copied_parts(source, target, plan.targets if plan else {}))
+            listed = await complete_async(_markers.copied_parts(source, target, plan.targets if plan else {}))
             parts = Parts(listed, plan.keys_beside(target.path) if plan else ())
             if opened.stat.modified and Rules.is_marker_by_name(target.key):
                 metadata = dict(put_options.get("metadata") or {})

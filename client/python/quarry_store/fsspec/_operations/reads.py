@@ -16,15 +16,16 @@ from typing import Any
 
 from fsspec.callbacks import DEFAULT_CALLBACK
 
+from ..._checkpoints.by_url import _markers
+from ..._checkpoints.by_url._names import METADATA, is_marker
 from ..._core.calls import complete_async, in_thread
 from ..._native import Rules
 from ..._object_stat import ObjectStat
 from ..._objects import handles
+from ..._objects.entry import Entry
 from ..._objects.reader import Opened
 from ...errors import ConflictError
-from .. import _checkpoints, _ranges
-from .._entry import Entry
-from .._names import METADATA, is_marker
+from .. import _ranges
 from .._plan import Pair, plan_get, warn_of_folder
 from .._ranges import Bounds
 from .base import Base
@@ -119,14 +120,14 @@ class Reads(Base):
             """Removes the local markers of a changing file. Old and new parts would otherwise look like one save."""
             markers = [it for it in plan.markers if part.target in plan.parts[it.target] and os.path.isfile(it.target)]
             for marker in markers:
-                await complete_async(_checkpoints.check_source(await self._entry(marker.source)))
+                await complete_async(_markers.check_source(await self._entry(marker.source)))
             for marker in reversed(markers):
                 Path(marker.target).resolve().unlink(missing_ok=True)
 
         async def download(pair: Pair) -> None:
             if is_marker(pair.source) and plan.order != "any":
                 marker = await self._entry(pair.source)
-                await complete_async(_checkpoints.check_source(marker))
+                await complete_async(_markers.check_source(marker))
                 if os.path.basename(pair.target) == METADATA and (stat := await complete_async(marker.stat())):
                     _write_marks(Path(pair.target).parent, stat)
             with callback.branched(*pair) as child:

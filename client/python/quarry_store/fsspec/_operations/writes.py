@@ -13,10 +13,11 @@ from fsspec import AbstractFileSystem
 from fsspec.asyn import sync
 from fsspec.callbacks import DEFAULT_CALLBACK
 
+from ..._checkpoints.by_url import _overwrites, _rules, _saves
+from ..._checkpoints.by_url._markers import Parts
 from ..._core.calls import complete, complete_async, in_thread
-from .. import _overwrites, _rules, _saves, _writing
+from .. import _writing
 from .._callers import is_opening_file, is_torch, reported_to_trainer
-from .._checkpoints import Parts
 from .._plan import Pair, Plan, plan_put
 from .base import Base
 

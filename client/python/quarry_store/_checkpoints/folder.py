@@ -11,8 +11,8 @@ from .._object_stat import ObjectStat
 from .._objects.handles import Objects
 from .._objects.options import PutOptions, Seconds
 from .._objects.run import Checkpoint, Run
-from .._objects.saves import Saves, is_notice, leftovers_in, unique_name
 from ..errors import AlreadyExistsError, BatchError, InvalidArgumentError
+from .saves import Saves, is_notice, leftovers_in, unique_name
 
 METADATA = Rules.METADATA
 TIMEOUT = 60.0

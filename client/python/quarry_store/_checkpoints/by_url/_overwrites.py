@@ -12,15 +12,15 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple, TypeAlias
 
-from .._core.buffers import Data, source
-from .._core.calls import Blocking, Steps, complete
-from .._native import Rules
-from .._objects import handles
-from .._objects.options import PutOptions
-from .._objects.saves import notice_for
-from ..errors import LostError
-from . import _checkpoints, _outage
-from ._entry import Entry
+from ..._core.buffers import Data, source
+from ..._core.calls import Blocking, Steps, complete
+from ..._native import Rules
+from ..._objects import handles
+from ..._objects.entry import Entry
+from ..._objects.options import PutOptions
+from ...errors import LostError
+from ..saves import notice_for
+from . import _markers, _outage
 from ._names import SAVED_SHARD, TORCH_SHARD, is_marker, parts_in
 
 
@@ -78,7 +78,7 @@ class Overwrite:
             # This raises while the origin is away: the delete would take effect, and the copy could not follow.
             yield from self.marker.parent.with_origin.is_folder()
         if (yield from _outage.delete(self.marker)) == "pending":
-            raise _checkpoints.pending_error(self.marker.path)
+            raise _markers.pending_error(self.marker.path)
         _outage.note_marker(self.marker, exists=False)
 
     def commit(self) -> None:
@@ -91,9 +91,9 @@ class Overwrite:
 
 def examine(marker: Entry, sources: dict[str, str], open_source: OpenSource) -> Steps[Overwrite]:
     """`sources` has the source of `marker`, and of each file that the call stores beside it, by their keys."""
-    was_unseen = _checkpoints.is_origin_unseen(marker)
+    was_unseen = _markers.is_origin_unseen(marker)
     old = yield from _outage.stat_for_write(marker)
-    if not old and not was_unseen and not _checkpoints.is_origin_unseen(marker):
+    if not old and not was_unseen and not _markers.is_origin_unseen(marker):
         return Overwrite(marker)
 
     new = yield from open_source(sources[marker.key])
@@ -108,7 +108,7 @@ def examine(marker: Entry, sources: dict[str, str], open_source: OpenSource) -> 
 
     names = {key: key.removeprefix(marker.parent.prefix) for key in sources if key != marker.key}
     if is_marker(marker.key) and any(map(TORCH_SHARD.fullmatch, names.values())):
-        raise _checkpoints.complete_error(marker)
+        raise _markers.complete_error(marker)
     old_content, named = yield from _read_marker(marker)
     overwrite = Overwrite(marker, replaces_save=content != old_content)
     for key, name in names.items():
@@ -165,9 +165,9 @@ def _check_whole(
     if not is_marker(marker.key):
         return
     if new.entry:
-        yield from _checkpoints.check_source(new.entry)
-    lengths = _checkpoints.required_lengths(marker, content)
-    yield from _checkpoints.find_parts(marker, lengths.keys() - sources.keys())
+        yield from _markers.check_source(new.entry)
+    lengths = _markers.required_lengths(marker, content)
+    yield from _markers.find_parts(marker, lengths.keys() - sources.keys())
     for key in lengths.keys() & sources.keys():
         if (yield from open_source(sources[key])).size < lengths[key]:
             raise FileNotFoundError(errno.ENOENT, f"{marker.name} names a rank file that is truncated", sources[key])

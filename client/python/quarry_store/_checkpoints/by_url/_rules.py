@@ -9,11 +9,11 @@ import errno
 import warnings
 from collections.abc import Iterable
 
-from .._core.calls import Steps, complete_async, step
-from .._native import Objects, Rules, RunWatch
-from .._objects.options import UPLOAD_TIMEOUT, Terms
+from ..._core.calls import Steps, complete_async, step
+from ..._native import Objects, Rules, RunWatch
+from ..._objects.entry import Entry
+from ..._objects.options import UPLOAD_TIMEOUT, Terms
 from . import _outage
-from ._entry import Entry
 
 FOREGROUND_WAIT = 10.0
 """For this many seconds, a call waits for the upload that lets it delete a replaced save."""

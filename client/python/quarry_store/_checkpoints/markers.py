@@ -4,8 +4,8 @@ from collections.abc import Sequence
 
 from .._native import Rules
 from .._object_stat import ObjectStat
+from .._objects.options import PutOptions
 from ..errors import InvalidArgumentError
-from .options import PutOptions
 
 
 def marker_options(options: PutOptions, parts: Sequence[ObjectStat], elapsed: float = 0.0) -> PutOptions:

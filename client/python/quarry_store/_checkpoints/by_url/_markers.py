@@ -11,14 +11,14 @@ import errno
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from .._core.calls import Steps, step
-from .._native import Rules
-from .._object_stat import ObjectStat
-from .._objects import handles
-from .._objects.markers import marker_options
-from .._objects.options import PutOptions
+from ..._core.calls import Steps, step
+from ..._native import Rules
+from ..._object_stat import ObjectStat
+from ..._objects import handles
+from ..._objects.entry import Entry
+from ..._objects.options import PutOptions
+from ..markers import marker_options
 from . import _outage
-from ._entry import Entry
 from ._names import DRAFT, METADATA, SAVED_SHARD, TORCH_SHARD, parts_in
 
 

@@ -21,11 +21,11 @@ from .._core.batches import checked
 from .._core.calls import Steps, step
 from .._native import Rules
 from .._object_stat import ObjectStat
+from .._objects import handles
+from .._objects.handles import AsyncObjects, Objects
+from .._objects.options import PutOptions, Terms
 from ..errors import AlreadyExistsError, BatchError, ConflictError, QuarryError
-from . import handles
-from .handles import AsyncObjects, Objects
 from .markers import marker_options
-from .options import PutOptions, Terms
 
 Files: TypeAlias = dict[str, ObjectStat]
 """Objects by their paths within a folder."""

@@ -19,15 +19,15 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from typing import NamedTuple
 
-from .._core.calls import Steps
-from .._native import Rules, RunWatch
-from .._object_stat import ObjectStat
-from .._objects import handles
-from .._objects.options import PutOptions, Terms
-from .._objects.saves import Files, Saves, is_notice, leftovers_in, notice_for, shard_name
-from ..errors import ConflictError, InvalidArgumentError
-from . import _checkpoints, _copies, _outage, _rules
-from ._entry import Entry, Memory
+from ..._core.calls import Steps
+from ..._native import Rules, RunWatch
+from ..._object_stat import ObjectStat
+from ..._objects import handles
+from ..._objects.entry import Entry, Memory
+from ..._objects.options import PutOptions, Terms
+from ...errors import ConflictError, InvalidArgumentError
+from ..saves import Files, Saves, is_notice, leftovers_in, notice_for, shard_name
+from . import _copies, _markers, _outage, _rules
 from ._names import METADATA, SAVED_SHARD, TORCH_SHARD, is_marker, parts_in, step_of
 
 _REPLACE_TIMEOUT = 600.0
@@ -109,15 +109,15 @@ def prepare_shard(shard: Entry, options: PutOptions, may_replace: bool) -> Steps
     """Returns where the shard goes, and the options of its put."""
     marker = yield from _marker_to_replace(shard, may_replace)
     if not marker:
-        yield from _checkpoints.check_incomplete(shard)
+        yield from _markers.check_incomplete(shard)
     saves = _saves_in(shard.parent)
     stem = _stem(shard.name)
     with shard.errors():
         leftovers = leftovers_in((yield from saves.files(f"{stem}.")))
         if marker and leftovers:
-            leftovers = leftovers_in(leftovers, (yield from _checkpoints.referred_to(shard, marker)))
+            leftovers = leftovers_in(leftovers, (yield from _markers.referred_to(shard, marker)))
         yield from saves.remove_leftovers(leftovers, marker.version if marker else None)
-    return shard.sibling(shard_name(stem)), _checkpoints.shard_options(shard, saves.create_once(options))
+    return shard.sibling(shard_name(stem)), _markers.shard_options(shard, saves.create_once(options))
 
 
 def put_draft(draft: Entry, content: bytes, options: PutOptions, may_replace: bool) -> Steps[None]:
@@ -126,17 +126,17 @@ def put_draft(draft: Entry, content: bytes, options: PutOptions, may_replace: bo
     is_of_all_ranks = draft.name == f"{METADATA}.tmp"
     marker = (yield from _marker_to_replace(draft, may_replace)) if is_of_all_ranks else None
     if not marker:
-        yield from _checkpoints.check_incomplete(draft)
-    elif not _checkpoints.is_local(marker) and not (draft.objects.overwrite and _may_overwrite(draft, options)):
+        yield from _markers.check_incomplete(draft)
+    elif not _markers.is_local(marker) and not (draft.objects.overwrite and _may_overwrite(draft, options)):
         # This raises while the origin is away: the delete would stay pending, and keep the new marker out.
         yield from draft.parent.with_origin.is_folder()
-    taken = (yield from _checkpoints.referred_to(draft, marker)) if marker else set()
+    taken = (yield from _markers.referred_to(draft, marker)) if marker else set()
     if names := (yield from _own_shards(draft, parts_in(content), taken)):
         renamed = Rules.with_files_renamed(content, names)
         if renamed is None:
             raise OSError(errno.EIO, "the file is no pickle of torch", draft.path)
         content = renamed
-    options = yield from _checkpoints.prepare_draft(draft, options)
+    options = yield from _markers.prepare_draft(draft, options)
     with draft.errors():
         yield from handles.put(draft.objects, draft.key, content, **options)
 
@@ -192,8 +192,8 @@ def commit(draft: Entry, marker: Entry, options: PutOptions) -> Steps[list[Steps
     options = PutOptions(content_type=opened.stat.content_type, metadata=opened.stat.metadata) | options
     if not save.may_replace:
         options = saves.create_once(options)
-    parts, options = yield from _checkpoints.prepare_marker(marker, content, options)
-    is_first = not save.replaces and marker.name == METADATA and (yield from _checkpoints.is_known_absent(marker))
+    parts, options = yield from _markers.prepare_marker(marker, content, options)
+    is_first = not save.replaces and marker.name == METADATA and (yield from _markers.is_known_absent(marker))
 
     def put(options: PutOptions) -> Steps[Files]:
         with marker.errors():
@@ -228,7 +228,7 @@ def commit(draft: Entry, marker: Entry, options: PutOptions) -> Steps[list[Steps
         elif is_first:
             yield from _delete_unused_shards(saves, referenced)
     # The origin has the old save until the new one arrives.
-    is_arriving = is_overwritten and (stat := (yield from marker.record())) and not _checkpoints.is_local(stat)
+    is_arriving = is_overwritten and (stat := (yield from marker.record())) and not _markers.is_local(stat)
     if not is_arriving:
         yield from _rules.warn_after_copy(save.watches)
     return removals

@@ -2,7 +2,7 @@
 
 import re
 
-from .._native import Rules
+from ..._native import Rules
 
 METADATA = Rules.METADATA
 WAITING = ".metadata.waiting"

@@ -15,11 +15,11 @@ from .._core.link import Link
 from .._core.settings import Settings
 from .._native import Client, Objects
 from .._object_stat import ObjectStat
-from .._objects import handles
-from .._objects.handles import AsyncObjects
-from .._objects.options import Terms
-from .._objects.reader import Opened
 from ..errors import AlreadyExistsError, NamespaceNotFoundError, ObjectNotFoundError, RefusedError
+from . import handles
+from .handles import AsyncObjects
+from .options import Terms
+from .reader import Opened
 
 T = TypeVar("T")
 Details: TypeAlias = dict[str, Any]

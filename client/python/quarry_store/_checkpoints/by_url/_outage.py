@@ -12,10 +12,10 @@ import warnings
 from collections.abc import Callable, Iterable
 from typing import Literal, TypeAlias, TypeVar
 
-from .._core.calls import Steps
-from .._object_stat import ObjectStat
-from ..errors import OriginError, UnavailableError
-from ._entry import Details, Entry, Memory, folder_details
+from ..._core.calls import Steps
+from ..._object_stat import ObjectStat
+from ..._objects.entry import Details, Entry, Memory, folder_details
+from ...errors import OriginError, UnavailableError
 from ._names import METADATA, step_of
 
 T = TypeVar("T")

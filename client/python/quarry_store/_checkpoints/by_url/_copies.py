@@ -16,13 +16,13 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple, TypeVar
 
-from .._core.calls import Blocking, Steps, complete
-from .._object_stat import ObjectStat
-from .._objects import handles
-from .._objects.options import PutOptions
-from ..errors import ConflictError, QuarryError
-from . import _checkpoints, _outage
-from ._entry import Entry, Memory
+from ..._core.calls import Blocking, Steps, complete
+from ..._object_stat import ObjectStat
+from ..._objects import handles
+from ..._objects.entry import Entry, Memory
+from ..._objects.options import PutOptions
+from ...errors import ConflictError, QuarryError
+from . import _markers, _outage
 from ._names import METADATA, WAITING, parts_in
 
 T = TypeVar("T")
@@ -68,7 +68,7 @@ def _copy_of(entry: Entry) -> _Copy:
 
 
 def prepare(entry: Entry, options: PutOptions) -> Steps[PutOptions]:
-    """Like `_checkpoints.prepare`, for a shard or `.metadata`."""
+    """Like `_markers.prepare`, for a shard or `.metadata`."""
     copy = _copy_of(entry)
     marker = entry.sibling(METADATA)
 
@@ -78,7 +78,7 @@ def prepare(entry: Entry, options: PutOptions) -> Steps[PutOptions]:
             yield from _withdraw(marker, copy)
         if entry.name == METADATA:
             yield from _refuse_second_marker(marker, options)
-        prepared = yield from _checkpoints.prepare(entry, options)
+        prepared = yield from _markers.prepare(entry, options)
         # A name that comes again begins another attempt.
         if entry.name in copy.written:
             copy.written.clear()
@@ -88,15 +88,15 @@ def prepare(entry: Entry, options: PutOptions) -> Steps[PutOptions]:
     return (yield from copy.exclusively(steps()))
 
 
-def put_marker(marker: Entry, content: bytes, options: PutOptions, others: _checkpoints.Parts) -> Steps[None]:
-    """Like `_checkpoints.put_marker`, but lets the marker wait for the shards that `content` refers to."""
+def put_marker(marker: Entry, content: bytes, options: PutOptions, others: _markers.Parts) -> Steps[None]:
+    """Like `_markers.put_marker`, but lets the marker wait for the shards that `content` refers to."""
     copy = _copy_of(marker)
 
     def steps() -> Steps[None]:
         yield from drop_waiting(marker)
         copy.waiting = None
         try:
-            copy.published = (yield from _checkpoints.put_marker(marker, content, options, others)).version
+            copy.published = (yield from _markers.put_marker(marker, content, options, others)).version
         except FileNotFoundError as error:
             if error.filename not in {marker.sibling(name).path for name in parts_in(content)}:
                 raise
@@ -125,7 +125,7 @@ def _refuse_second_marker(marker: Entry, options: PutOptions) -> Steps[None]:
         raise FileExistsError(errno.EEXIST, "the object exists", marker.path)
     # The shards that follow are refused, so the old ones would be left under another checkpoint's `.metadata`.
     if parts_in((yield from handles.get(marker.objects, marker.key)) or b""):
-        raise _checkpoints.complete_error(marker)
+        raise _markers.complete_error(marker)
 
 
 def _leave_waiting(marker: Entry, content: bytes, options: PutOptions, copy: _Copy) -> Steps[None]:
@@ -154,7 +154,7 @@ def _publish_if_complete(marker: Entry, options: PutOptions, copy: _Copy) -> Ste
     options = options | {"content_type": stat.content_type, "metadata": stat.metadata, "if_absent": True}
     options["expected_length"] = options["if_version"] = None
     try:
-        copy.published = (yield from _checkpoints.put_marker(marker, content, options)).version
+        copy.published = (yield from _markers.put_marker(marker, content, options)).version
     except FileNotFoundError:
         # A shard is being replaced, and its writer comes here again.
         return

@@ -1,0 +1,1 @@
+"""Checkpoints that are saved, copied and deleted through the file system."""
