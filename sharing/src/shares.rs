@@ -54,6 +54,12 @@ struct Share {
     held_at: Option<Instant>,
 }
 
+impl Share {
+    fn is_active(&self, now: Instant) -> bool {
+        now - self.active_at < IDLE_MAX
+    }
+}
+
 impl Shares {
     /// Records a transfer that has ended.
     pub fn record(&mut self, now: Instant, namespace: NamespaceId, bytes: u64, took: Duration) {
@@ -67,44 +73,50 @@ impl Shares {
         self.has_unused_capacity = self.busy_at.is_some_and(|at| now - at >= UNUSED_MIN);
     }
 
+    /// Records that `namespace` wants a further connection. If it has reached its limit, it counts as held, or else a
+    /// pause begins because capacity is unused. `connections` counts those that a namespace does use.
+    pub fn record_demand(&mut self, now: Instant, namespace: NamespaceId, connections: impl Fn(NamespaceId) -> usize) {
+        self.enter(now, namespace);
+        let limit = self.connections_max(now, namespace, &connections);
+        if limit == usize::MAX || connections(namespace) < limit {
+            return;
+        }
+        if self.has_unused_capacity {
+            self.forget_peak(now);
+            self.paused_until = Some(now + PAUSE);
+        } else {
+            self.enter(now, namespace).held_at = Some(now);
+        }
+    }
+
     /// The most connections that `namespace` may use now. `connections` counts those that a namespace does use.
+    #[must_use]
     pub fn connections_max(
-        &mut self,
+        &self,
         now: Instant,
         namespace: NamespaceId,
         connections: impl Fn(NamespaceId) -> usize,
     ) -> usize {
-        let Share { rate, began, .. } = *self.enter(now, namespace);
-        if now - began < GRACE || self.paused_until.is_some_and(|until| now < until) {
+        let Some(own) = self.namespaces.get(&namespace).filter(|it| it.is_active(now)) else { return usize::MAX };
+        if now - own.began < GRACE || self.paused_until.is_some_and(|until| now < until) {
             return usize::MAX;
         }
-        let is_free = |share: &Share| share.held_at.is_none_or(|at| now - at >= HELD_FOR);
-        let rivals = self.namespaces.iter().filter(|(other, share)| **other != namespace && is_free(share));
+        let is_rival = |share: &Share| share.is_active(now) && share.held_at.is_none_or(|at| now - at >= HELD_FOR);
+        let rivals = self.namespaces.iter().filter(|(other, share)| **other != namespace && is_rival(share));
         let limits = rivals.map(|(other, rival)| {
-            let lead = (rate.per_second(now) + 1) as f64 / (rival.rate.per_second(now) + 1) as f64;
+            let lead = (own.rate.per_second(now) + 1) as f64 / (rival.rate.per_second(now) + 1) as f64;
             let rival_connections = connections(*other);
             // The rate of a new rival is low because its first pages wait behind the others.
             let is_new = now - rival.began < NEW_FOR && rival_connections > 0;
             beside(if is_new { lead.min(1.0) } else { lead }, rival_connections)
         });
-        let Some(limit) = limits.min() else { return usize::MAX };
-
-        if connections(namespace) < limit {
-            return limit;
-        }
-        if self.has_unused_capacity {
-            self.forget_peak(now);
-            self.paused_until = Some(now + PAUSE);
-            return usize::MAX;
-        }
-        self.enter(now, namespace).held_at = Some(now);
-        limit
+        limits.min().unwrap_or(usize::MAX)
     }
 
     /// The number of namespaces that share the bottleneck now.
     #[must_use]
     pub fn namespaces(&self, now: Instant) -> usize {
-        self.namespaces.values().filter(|it| now - it.active_at < IDLE_MAX).count()
+        self.namespaces.values().filter(|it| it.is_active(now)).count()
     }
 
     fn forget_peak(&mut self, now: Instant) {
@@ -113,7 +125,7 @@ impl Shares {
     }
 
     fn enter(&mut self, now: Instant, namespace: NamespaceId) -> &mut Share {
-        self.namespaces.retain(|_, it| now - it.active_at < IDLE_MAX);
+        self.namespaces.retain(|_, it| it.is_active(now));
         if !self.namespaces.contains_key(&namespace) {
             self.forget_peak(now);
         }
@@ -141,12 +153,17 @@ mod tests {
     const ONE: NamespaceId = NamespaceId(2);
     const STEP: Duration = Duration::from_millis(50);
 
+    fn ask(shares: &mut Shares, now: Instant, namespace: NamespaceId, used: impl Fn(NamespaceId) -> usize) -> usize {
+        shares.record_demand(now, namespace, &used);
+        shares.connections_max(now, namespace, used)
+    }
+
     /// The MiB/s of 64 ranks and of a single one, on a link of 1,000 MiB/s. No connection exceeds its own limit.
     fn rates(own_limits: [u64; 2]) -> [u64; 2] {
         let (mut shares, mut now, mut moved) = (Shares::default(), start(), [0; 2]);
         let mut many = 0;
         for _ in 0..1200 {
-            many = shares.connections_max(now, MANY, |it| if it == MANY { many } else { 1 }).min(64);
+            many = ask(&mut shares, now, MANY, |it| if it == MANY { many } else { 1 }).min(64);
             let count = many as u64;
             let one = own_limits[1].min((1000 / (count + 1)).max(1000_u64.saturating_sub(count * own_limits[0])));
             let rates = [(count * own_limits[0]).min(1000 - one), one];
@@ -180,7 +197,7 @@ mod tests {
     fn two_namespaces_never_hold_each_other() {
         let (mut shares, start) = (Shares::default(), start());
         let limits = [(start, MANY), (start, ONE), (start + GRACE, MANY), (start + GRACE, ONE)]
-            .map(|(now, namespace)| shares.connections_max(now, namespace, |_| 4));
+            .map(|(now, namespace)| ask(&mut shares, now, namespace, |_| 4));
         assert_eq!(limits[2..], [4, usize::MAX]);
     }
 
@@ -190,8 +207,8 @@ mod tests {
         let now = start + 2 * UNUSED_MIN;
         shares.record(start, MANY, 1 << 30, STEP);
         shares.record(now, MANY, 1 << 20, STEP);
-        shares.connections_max(now, ONE, |_| 1);
-        assert_eq!(shares.connections_max(now, MANY, |_| 1), 1);
+        shares.record_demand(now, ONE, |_| 1);
+        assert_eq!(ask(&mut shares, now, MANY, |_| 1), 1);
     }
 
     #[test]
@@ -200,7 +217,7 @@ mod tests {
         let limit_after = |shares: &mut Shares, seconds| {
             let now = start + Duration::from_secs(seconds);
             shares.record(now, MANY, 1 << 20, STEP);
-            shares.connections_max(now, MANY, |_| 1)
+            ask(shares, now, MANY, |_| 1)
         };
         shares.record(start, ONE, 2 << 20, STEP);
         assert_eq!([0, 2, 5].map(|seconds| limit_after(&mut shares, seconds)), [usize::MAX, 1, usize::MAX]);

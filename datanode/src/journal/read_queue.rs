@@ -2,6 +2,9 @@
 //!
 //! A slow disk serves its reads in order, so a namespace that fills its queue delays all others by that much. Each
 //! namespace may therefore have reads in flight that take [`QUEUE_MS`] together, and always two. The rest wait here.
+//!
+//! This is no `FairQueue`, which divides a link by hosts and connections. A disk has neither, and its time can be
+//! measured, so equal budgets of time are fair.
 
 use parking_lot::Mutex;
 use quarry_wire::ids::NamespaceId;

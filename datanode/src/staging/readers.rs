@@ -1,16 +1,17 @@
 //! Decides which read of a page gets the next turn (decision 0086). No I/O and no clock; `turns` does the waiting.
 //!
-//! Each namespace has its own queue, so none waits behind another. Three limits apply:
+//! Reads wait in the lines of their hosts in a [`FairQueue`], so no namespace waits behind another. Three limits
+//! apply:
 //!
 //! - A *group*, which is a namespace or one of its hosts, keeps in flight what it moves in a second. A host on a
 //!   slow link thus takes little, and a further host passes it.
-//! - [`Shares`] holds a namespace with many ranks to the connections of its rivals.
+//! - The queue holds a namespace with many ranks to the connections of its rivals.
 //! - [`Headroom`] limits all namespaces together, for the sake of reads that have a deadline.
 //!
 //! A namespace always gets one reader.
 
 use super::headroom::{Headroom, TimedRead};
-use quarry_sharing::{Host, Rate, Shares, SlowHosts, Transfer};
+use quarry_sharing::{FairQueue, Host, LineId, Rate, SlowHosts, Transfer};
 use quarry_wire::ids::{NamespaceId, NodeId};
 use std::{collections::BTreeMap, net::IpAddr, num::NonZeroU64, time::Duration};
 use tokio::time::Instant;
@@ -35,117 +36,115 @@ pub(super) struct Claim {
     pub(super) known_bytes: u64,
 }
 
-/// A read's place in its queue. Those that have begun come first, because their page may soon leave the staging area.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Place {
-    is_new: bool,
-    arrival: u64,
+impl Claim {
+    const fn lines(self) -> [LineId; 2] {
+        [LineId::Host(self.namespace, self.host), LineId::Namespace(self.namespace)]
+    }
 }
+
+/// Reads that have begun come first, because their page may soon leave the staging area.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Rank {
+    Begun,
+    New,
+}
+
+pub(super) type Place = quarry_sharing::Place<Rank>;
+type Lines<W> = quarry_sharing::Lines<Group, Rank, (Claim, W)>;
 
 /// The reads that have a turn, and those that wait with a `W`.
 pub(super) struct Readers<W> {
-    namespaces: BTreeMap<NamespaceId, NamespaceQueue<W>>,
-    arrivals: u64,
-    shares: Shares,
+    queue: FairQueue<Group, Rank, (Claim, W)>,
     headroom: Headroom,
     slow_hosts: SlowHosts,
 }
 
-struct NamespaceQueue<W> {
-    group: Group,
-    hosts: BTreeMap<Host, HostQueue<W>>,
-    /// When a read last got a turn, or began to wait in an empty queue.
-    advanced_at: Instant,
-}
-
-struct HostQueue<W> {
-    group: Group,
-    waiting: BTreeMap<Place, (Claim, W)>,
-}
-
+/// The load of a line.
 #[derive(Default)]
 struct Group {
     /// The number of turns of each client that has any. The pages of one client share its connection.
     turns: BTreeMap<NonZeroU64, usize>,
     bytes: u64,
     rate: Rate<RATE_WINDOW_MS>,
+    /// For a namespace: when a read last got a turn, or began to wait while no other did.
+    advanced_at: Option<Instant>,
 }
 
 impl<W> Default for Readers<W> {
     fn default() -> Self {
-        Self {
-            namespaces: BTreeMap::new(),
-            arrivals: 0,
-            shares: Shares::default(),
-            headroom: Headroom::default(),
-            slow_hosts: SlowHosts::default(),
-        }
+        Self { queue: FairQueue::default(), headroom: Headroom::default(), slow_hosts: SlowHosts::default() }
     }
 }
 
 impl<W> Readers<W> {
     pub(super) fn join(&mut self, now: Instant, claim: Claim, waiter: W) -> Place {
-        self.arrivals += 1;
-        let place = Place { is_new: claim.known_bytes == 0, arrival: self.arrivals };
-        let new = || NamespaceQueue { group: Group::default(), hosts: BTreeMap::new(), advanced_at: now };
-        let queue = self.namespaces.entry(claim.namespace).or_insert_with(new);
-        if !queue.has_waiting() {
-            queue.advanced_at = now;
+        let [host, namespace] = claim.lines();
+        if !self.queue.namespaces().get(&claim.namespace).is_some_and(Lines::has_waiting) {
+            self.queue.line(namespace).load.advanced_at = Some(now);
         }
-        let new = || HostQueue { group: Group::default(), waiting: BTreeMap::new() };
-        queue.hosts.entry(claim.host).or_insert_with(new).waiting.insert(place, (claim, waiter));
+        let place = self.queue.arrive(if claim.known_bytes == 0 { Rank::New } else { Rank::Begun });
+        self.queue.line(host).waiting.insert(place, (claim, waiter));
         place
     }
 
     /// Removes a read, if it still waits.
     pub(super) fn leave(&mut self, claim: Claim, place: Place) {
-        if let Some(host) = self.namespaces.get_mut(&claim.namespace).and_then(|it| it.hosts.get_mut(&claim.host)) {
-            host.waiting.remove(&place);
-        }
+        let [host, _] = claim.lines();
+        self.queue.line(host).waiting.remove(&place);
     }
 
     /// Begins the turns of all reads that may have one now. The caller must [end](Self::end) each.
     pub(super) fn admit(&mut self, now: Instant) -> Vec<(Claim, W)> {
-        self.namespaces.retain(|_, queue| {
-            queue.hosts.retain(|_, host| !host.waiting.is_empty() || !host.group.is_idle(now));
-            !queue.hosts.is_empty() || !queue.group.is_idle(now)
-        });
+        self.queue.sweep(|group| group.is_idle(now));
 
         // The namespaces with the fewest readers choose first, because the headroom may not suffice for all.
-        let waiting = self.namespaces.iter().filter(|(_, queue)| queue.has_waiting());
-        let mut waiting: Vec<_> = waiting.map(|(namespace, queue)| (queue.group.turns.len(), *namespace)).collect();
+        let waiting = self.queue.namespaces().iter().filter(|(_, lines)| lines.has_waiting());
+        let mut waiting: Vec<_> = waiting.map(|(id, lines)| (lines.namespace.load.turns.len(), *id)).collect();
         waiting.sort_unstable();
         let mut admitted = Vec::new();
-        for (_, namespace) in waiting {
-            let readers_max = self.readers_max(now, namespace);
-            let queue = self.namespaces.get_mut(&namespace).expect("it was just listed");
-            while let Some((host, place)) = queue.next(now, readers_max) {
-                admitted.push(queue.begin(now, host, place));
+        for (readers, namespace) in waiting {
+            let headroom = self.headroom.readers_max(now).saturating_sub(self.readers() - readers);
+            let share = self.queue.request_share(now.into(), namespace, |group| group.turns.len());
+            let readers_max = share.min(headroom).max(1);
+            while let Some((place, claim)) = next(now, &self.queue.namespaces()[&namespace], readers_max) {
+                admitted.push(self.begin(now, claim, place));
             }
         }
         admitted
     }
 
+    fn begin(&mut self, now: Instant, claim: Claim, place: Place) -> (Claim, W) {
+        let [host, namespace] = claim.lines();
+        self.queue.line(host).load.begin(claim);
+        let group = &mut self.queue.line(namespace).load;
+        group.begin(claim);
+        if place.rank == Rank::New || group.stands_still(now) {
+            group.advanced_at = Some(now);
+        }
+        self.queue.line(host).waiting.remove(&place).expect("the read waits")
+    }
+
     /// Ends a turn in which `sent_bytes` have left the node, which `took` this long.
     pub(super) fn end(&mut self, now: Instant, claim: Claim, sent_bytes: u64, took: Duration) {
-        let queue = self.namespaces.get_mut(&claim.namespace).expect("a turn keeps its namespace");
-        let host = &mut queue.hosts.get_mut(&claim.host).expect("a turn keeps its host").group;
         if sent_bytes > 0 {
-            let (of_client, of_host) = (host.turns[&claim.reader], host.turns.values().sum());
+            let [host, _] = claim.lines();
+            let turns = &self.queue.line(host).load.turns;
+            let (of_client, of_host) = (turns[&claim.reader], turns.values().sum());
             // All transfers here are with one node, so its number does not matter.
             let transfer =
                 Transfer { host: claim.host, nodes: &[NodeId(0)], took, bytes: sent_bytes, of_client, of_host };
             self.slow_hosts.record(now.into(), transfer);
-            self.shares.record(now.into(), claim.namespace, sent_bytes, took);
+            self.queue.shares.record(now.into(), claim.namespace, sent_bytes, took);
         }
-        for group in [host, &mut queue.group] {
+        for line in claim.lines() {
+            let group = &mut self.queue.line(line).load;
             group.end(claim);
             group.rate.add_transfer(sent_bytes, took, now);
         }
     }
 
     pub(super) fn record_timed_read(&mut self, now: Instant, read: TimedRead) {
-        let rate = self.namespaces.values().map(|queue| queue.group.rate.per_second(now)).sum();
+        let rate = self.queue.namespaces().values().map(|lines| lines.namespace.load.rate.per_second(now)).sum();
         self.headroom.record(now, read, self.readers(), rate);
     }
 
@@ -164,73 +163,48 @@ impl<W> Readers<W> {
     }
 
     pub(super) fn has_waiting(&self) -> bool {
-        self.namespaces.values().any(NamespaceQueue::has_waiting)
+        self.queue.namespaces().values().any(Lines::has_waiting)
     }
 
     /// The clients that have a turn.
     pub(super) fn readers(&self) -> usize {
-        self.namespaces.values().map(|queue| queue.group.turns.len()).sum()
-    }
-
-    /// The most clients of `namespace` that the other namespaces and the reads with a deadline leave room for.
-    fn readers_max(&mut self, now: Instant, namespace: NamespaceId) -> usize {
-        let readers_of = |it| self.namespaces.get(&it).map_or(0, |queue| queue.group.turns.len());
-        let headroom = self.headroom.readers_max(now).saturating_sub(self.readers() - readers_of(namespace));
-        self.shares.connections_max(now.into(), namespace, readers_of).min(headroom).max(1)
+        self.queue.namespaces().values().map(|lines| lines.namespace.load.turns.len()).sum()
     }
 }
 
-impl<W> NamespaceQueue<W> {
-    fn has_waiting(&self) -> bool {
-        self.hosts.values().any(|host| !host.waiting.is_empty())
+/// The read of a namespace that may begin now, if at most `readers_max` of its clients may read.
+fn next<W>(now: Instant, lines: &Lines<W>, readers_max: usize) -> Option<(Place, Claim)> {
+    // The earliest read that `passes`, among the first of each host.
+    let first = |passes: &dyn Fn(Rank, Claim, &Group) -> bool| {
+        let heads = lines.hosts.values().filter_map(|host| {
+            let (place, (claim, _)) = host.waiting.first_key_value()?;
+            passes(place.rank, *claim, &host.load).then_some((*place, *claim))
+        });
+        heads.min_by_key(|(place, _)| *place)
+    };
+    let namespace = &lines.namespace.load;
+    if namespace.stands_still(now) {
+        return first(&|_, _, _| true);
     }
 
-    /// The read that may begin now, if at most `readers_max` clients may read.
-    fn next(&self, now: Instant, readers_max: usize) -> Option<(Host, Place)> {
-        let heads = || {
-            self.hosts.values().filter_map(|host| {
-                let (place, (claim, _)) = host.waiting.first_key_value()?;
-                Some((*place, *claim, &host.group))
-            })
-        };
-        if now - self.advanced_at >= STANDSTILL_MAX {
-            return heads().map(|(place, claim, _)| (claim.host, place)).min_by_key(|(_, place)| *place);
-        }
-
-        let with_room = heads().filter(|(place, claim, host)| !place.is_new || host.has_room(now, claim.reader));
-        let (place, claim, _) = with_room.min_by_key(|(place, ..)| *place)?;
-        if self.group.readers_with(claim.reader) > readers_max {
-            return None;
-        }
-        if !place.is_new || self.group.has_room(now, claim.reader) {
-            return Some((claim.host, place));
-        }
-
-        // Hosts may have filled the namespace's pages because their own links are slow. A further host passes them while
-        // there is room for its connection. A single host must not shut out the others, so one client always passes it.
-        let reading_hosts = self.hosts.values().filter(|host| !host.group.turns.is_empty()).count();
-        let passes = |(_, claim, host): &(Place, Claim, &Group)| {
-            let is_newcomer = host.turns.is_empty() && self.group.turns.len() < self.group.readers_max(now);
-            let is_second = reading_hosts + usize::from(host.turns.is_empty()) == 2
-                && host.readers_with(claim.reader) == 1
-                && 2 * host.pages() < self.group.pages_max(now);
-            (is_newcomer || is_second) && self.group.readers_with(claim.reader) <= readers_max
-        };
-        heads().filter(passes).map(|(place, claim, _)| (claim.host, place)).min_by_key(|(_, place)| *place)
+    let (place, claim) = first(&|rank, claim, host| rank == Rank::Begun || host.has_room(now, claim.reader))?;
+    if namespace.readers_with(claim.reader) > readers_max {
+        return None;
+    }
+    if place.rank == Rank::Begun || namespace.has_room(now, claim.reader) {
+        return Some((place, claim));
     }
 
-    fn begin(&mut self, now: Instant, host: Host, place: Place) -> (Claim, W) {
-        let host = self.hosts.get_mut(&host).expect("the read waits");
-        let (claim, waiter) = host.waiting.remove(&place).expect("the read waits");
-        for group in [&mut host.group, &mut self.group] {
-            *group.turns.entry(claim.reader).or_default() += 1;
-            group.bytes += claim.wanted_bytes;
-        }
-        if place.is_new || now - self.advanced_at >= STANDSTILL_MAX {
-            self.advanced_at = now;
-        }
-        (claim, waiter)
-    }
+    // Hosts may have filled the namespace's pages because their own links are slow. An idle host passes them while there
+    // is room for its connection. A newcomer passes even without that, with one client and half of the pages.
+    let is_newcomer = lines.newcomers(|host| !host.turns.is_empty());
+    first(&|_, claim, host| {
+        let passes_as_idle = host.turns.is_empty() && namespace.turns.len() < namespace.readers_max(now);
+        let passes_as_newcomer = is_newcomer(claim.host)
+            && host.readers_with(claim.reader) == 1
+            && 2 * host.pages() < namespace.pages_max(now);
+        (passes_as_idle || passes_as_newcomer) && namespace.readers_with(claim.reader) <= readers_max
+    })
 }
 
 impl Group {
@@ -260,6 +234,15 @@ impl Group {
     /// Whether a new group would behave the same.
     fn is_idle(&self, now: Instant) -> bool {
         self.turns.is_empty() && self.rate.per_second(now) < READER_BYTES_PER_SECOND / 8
+    }
+
+    fn stands_still(&self, now: Instant) -> bool {
+        self.advanced_at.is_some_and(|at| now - at >= STANDSTILL_MAX)
+    }
+
+    fn begin(&mut self, claim: Claim) {
+        self.bytes += claim.wanted_bytes;
+        *self.turns.entry(claim.reader).or_default() += 1;
     }
 
     fn end(&mut self, claim: Claim) {
@@ -348,6 +331,6 @@ mod tests {
             readers.admit(now + STANDSTILL_MAX);
         }
         readers.admit(now + 60 * SECOND);
-        assert!(readers.namespaces.is_empty());
+        assert!(readers.queue.namespaces().is_empty());
     }
 }

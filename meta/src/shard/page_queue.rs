@@ -1,7 +1,7 @@
 //! Makes the writers of pages wait for their turn at the shard's leader (decision 0086).
 //!
-//! A request passes two *lines*, each with an [`Allowance`] of its own: that of its host in its namespace, and then that
-//! of the namespace. A host on a slow link thus takes only what it stores, and no namespace waits behind another.
+//! A request passes two lines of a [`FairQueue`], each with an [`Allowance`] of its own: that of its host, and then that
+//! of its namespace. A host on a slow link thus takes only what it stores, and no namespace waits behind another.
 //!
 //! A call waits only briefly, and its writer then repeats it. A line is ordered by the time that each writer says it
 //! has waited. A writer thus keeps its place across calls and leaders, and one that leaves takes nothing with it.
@@ -9,7 +9,7 @@
 use super::allowance::{Allotment, Allowance, Company, GrantedSlab, PageRequest, Stored};
 use parking_lot::Mutex;
 use quarry_proto::v1;
-use quarry_sharing::{Host, Shares, SlowHosts, Transfer};
+use quarry_sharing::{FairQueue, Host, LineId, SlowHosts, Transfer};
 use quarry_wire::{
     ids::{GrantId, NamespaceId, NodeId, SlotIndex, WriterId},
     units::millis,
@@ -27,8 +27,9 @@ const SWEEP_PERIOD: Duration = Duration::from_secs(1);
 /// An older page is evidence against its host, and a younger one that is stored is evidence for it.
 const QUICK_AGE_MAX: Duration = Duration::from_secs(2);
 
-/// When a writer began to wait, and a number that breaks ties.
-type Position = (Instant, u64);
+/// A request's rank is when its writer began to wait.
+type Position = quarry_sharing::Place<Instant>;
+type Line = quarry_sharing::Line<Allowance, Instant, Arc<Notify>>;
 
 /// Who asks for a slab.
 #[derive(Clone, Copy, Debug)]
@@ -45,40 +46,18 @@ impl Writer {
     }
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum LineId {
-    Host(NamespaceId, Host),
-    Namespace(NamespaceId),
-}
-
 /// The writers that wait for a slab of pages in one shard.
 #[derive(Default)]
 pub(crate) struct PageQueue(Mutex<State>);
 
 #[derive(Default)]
 struct State {
-    lines: BTreeMap<LineId, Line>,
+    queue: FairQueue<Allowance, Instant, Arc<Notify>>,
     /// The writer of each slab that a line counts.
     writers: BTreeMap<GrantId, Writer>,
-    shares: Shares,
     slow_hosts: SlowHosts,
-    arrivals: u64,
     stored_at: Option<Instant>,
     swept_at: Option<Instant>,
-}
-
-#[derive(Default)]
-struct Line {
-    allowance: Allowance,
-    waiting: BTreeMap<Position, Arc<Notify>>,
-}
-
-impl Line {
-    fn wake_first(&self) {
-        if let Some(first) = self.waiting.values().next() {
-            first.notify_one();
-        }
-    }
 }
 
 /// A call's place in a line, until it is dropped.
@@ -125,9 +104,9 @@ impl PageQueue {
     pub(crate) fn seal(&self, slab: GrantId) {
         let mut state = self.0.lock();
         for id in state.writers.remove(&slab).into_iter().flat_map(Writer::lines) {
-            let line = state.line(id);
-            line.allowance.remove(slab);
-            line.wake_first();
+            let line = state.queue.line(id);
+            line.load.remove(slab);
+            wake_first(line);
         }
     }
 
@@ -146,7 +125,7 @@ impl PageQueue {
         until: Instant,
     ) -> Result<(Allotment, Allotted<'_>), v1::Queued> {
         let woken = Arc::new(Notify::new());
-        self.0.lock().line(line).waiting.insert(position, Arc::clone(&woken));
+        self.0.lock().queue.line(line).waiting.insert(position, Arc::clone(&woken));
         let _place = Place(self, line, position);
         loop {
             let allotted = self.0.lock().allot(Instant::now(), line, position, writer, request);
@@ -166,19 +145,16 @@ impl PageQueue {
 }
 
 impl State {
-    fn line(&mut self, id: LineId) -> &mut Line {
-        self.lines.entry(id).or_default()
-    }
-
     fn arrive(&mut self, now: Instant, waited: Duration) -> Position {
         if self.swept_at.is_none_or(|at| now >= at + SWEEP_PERIOD) {
             self.swept_at = Some(now);
-            self.lines.retain(|_, line| !line.allowance.expire(now) || !line.waiting.is_empty());
-            let counts = |id: &LineId, slab| self.lines.get(id).is_some_and(|line| line.allowance.counts(slab));
-            self.writers.retain(|slab, writer| writer.lines().iter().any(|id| counts(id, *slab)));
+            self.queue.sweep(|allowance| allowance.expire(now));
+            self.writers.retain(|slab, writer| {
+                let Some(lines) = self.queue.namespaces().get(&writer.namespace) else { return false };
+                lines.hosts.get(&writer.host).into_iter().chain([&lines.namespace]).any(|line| line.load.counts(*slab))
+            });
         }
-        self.arrivals += 1;
-        (now.checked_sub(waited).unwrap_or(now), self.arrivals)
+        self.queue.arrive(now.checked_sub(waited).unwrap_or(now))
     }
 
     /// Allots slots in one line. The error is when to try again, unless the request must wait to be woken.
@@ -192,41 +168,40 @@ impl State {
     ) -> Result<Allotment, Option<Instant>> {
         let is_shared = matches!(id, LineId::Namespace(_)) && !request.is_small();
         let is_newcomer = is_shared && self.is_newcomer(writer);
-        let waiting = &self.line(id).waiting;
+        let waiting = &self.queue.line(id).waiting;
         if waiting.keys().next() != Some(&position) && !request.is_small() && !is_newcomer {
             return Err(None);
         }
         let others = waiting.len() - 1;
-        let is_held = is_shared && self.is_held(now, writer.namespace, request.copies);
-        let company = Company { others, namespaces: self.shares.namespaces(now.into()), is_held, is_newcomer };
-        self.line(id).allowance.allot(now, request, company).map_err(|at| Some(at.min(now + CHECK_PERIOD)))
+        let is_held = is_shared && self.hold_to_share(now, writer.namespace, request.copies);
+        let company = Company { others, namespaces: self.queue.shares.namespaces(now.into()), is_held, is_newcomer };
+        self.queue.line(id).load.allot(now, request, company).map_err(|at| Some(at.min(now + CHECK_PERIOD)))
     }
 
-    /// Whether all pages that the namespace has in flight are from one other host, whose link may be slow.
-    fn is_newcomer(&self, Writer { namespace, host, .. }: Writer) -> bool {
-        let allowance = |id| self.lines.get(&id).map(|line| &line.allowance);
-        let slabs = allowance(LineId::Namespace(namespace)).into_iter().flat_map(Allowance::slabs);
-        let mut hosts = slabs.filter_map(|slab| Some(self.writers.get(&slab)?.host));
-        allowance(LineId::Namespace(namespace)).is_some_and(|it| it.allotments() == 0)
-            && hosts.next().is_some_and(|first| first != host && hosts.all(|it| it == first))
+    /// Whether the writer's host is a newcomer that has no slab yet. It gets only one, so none may be in planning.
+    fn is_newcomer(&self, writer: Writer) -> bool {
+        let Some(lines) = self.queue.namespaces().get(&writer.namespace) else { return false };
+        let namespace = &lines.namespace.load;
+        // Only the namespace's line writes off the slabs of a dead host.
+        let is_busy = |host: &Allowance| host.slabs().any(|slab| namespace.counts(slab));
+        namespace.allotments() == 0
+            && !lines.hosts.get(&writer.host).is_some_and(|host| is_busy(&host.load))
+            && lines.newcomers(is_busy)(writer.host)
     }
 
-    /// Whether the namespace has as many connections as its rivals leave it.
-    fn is_held(&mut self, now: Instant, namespace: NamespaceId, copies: u64) -> bool {
-        let connections = |namespace| {
-            self.lines.get(&LineId::Namespace(namespace)).map_or(0, |line| line.allowance.connections(copies))
-        };
-        let most = self.shares.connections_max(now.into(), namespace, connections);
-        most < usize::MAX && connections(namespace) >= most
+    /// Holds the namespace if it has as many connections as its rivals leave it, and returns whether it does.
+    fn hold_to_share(&mut self, now: Instant, namespace: NamespaceId, copies: u64) -> bool {
+        let most = self.queue.request_share(now.into(), namespace, |allowance| allowance.connections(copies));
+        most < usize::MAX && self.queue.line(LineId::Namespace(namespace)).load.connections(copies) >= most
     }
 
     fn settle(&mut self, now: Instant, slab: GrantId, slots: impl Iterator<Item = (SlotIndex, bool)>) {
         let Some(writer) = self.writers.get(&slab).copied() else { return };
         let slots: Vec<_> = slots.collect();
         let [of_host, _] = writer.lines().map(|id| {
-            let line = self.line(id);
-            line.wake_first();
-            line.allowance.settle(now, slab, &slots)
+            let line = self.queue.line(id);
+            wake_first(line);
+            line.load.settle(now, slab, &slots)
         });
         let Some(stored) = of_host else { return };
         self.stored_at = Some(now);
@@ -235,10 +210,10 @@ impl State {
         }
 
         let bytes = stored.bytes * stored.holders.len() as u64;
-        self.shares.record(now.into(), writer.namespace, bytes, stored.age);
+        self.queue.shares.record(now.into(), writer.namespace, bytes, stored.age);
         // A slab may have lain unused at first, so its age proves only that a host is quick.
         if stored.age <= QUICK_AGE_MAX {
-            let in_flight = 1 + self.line(writer.lines()[0]).allowance.unsettled_slots(|it| it == writer.id);
+            let in_flight = 1 + self.queue.line(writer.lines()[0]).load.unsettled_slots(|it| it == writer.id);
             let Stored { bytes, holders, age: took } = stored;
             let transfer =
                 Transfer { host: writer.host, nodes: &holders, took, bytes, of_client: in_flight, of_host: in_flight };
@@ -248,8 +223,8 @@ impl State {
 
     /// Ends a call that has waited in vain. Its host is alive, and its oldest page has taken at least until now.
     fn turn_away(&mut self, now: Instant, writer: Writer, line: LineId) -> v1::Queued {
-        if let Some(Line { allowance, .. }) = self.lines.get(&writer.lines()[0])
-            && let Some((slab, granted_at)) = allowance.oldest()
+        let allowance = &self.queue.line(writer.lines()[0]).load;
+        if let Some((slab, granted_at)) = allowance.oldest()
             && now - granted_at > QUICK_AGE_MAX
         {
             let (took, of_host) = (now - granted_at, allowance.unsettled_slots(|_| true));
@@ -265,7 +240,7 @@ impl State {
         }
 
         let stored_ms_ago = self.stored_at.map(|at| millis(now - at));
-        let awaited = self.line(line).allowance.oldest().into_iter().flat_map(|(slab, _)| &slab.holders);
+        let awaited = self.queue.line(line).load.oldest().into_iter().flat_map(|(slab, _)| &slab.holders);
         v1::Queued { stored_ms_ago, awaited: awaited.map(|node| node.0).collect() }
     }
 }
@@ -277,7 +252,7 @@ impl Turn<'_> {
         let mut state = self.queue.0.lock();
         state.writers.insert(id, self.writer);
         for line in self.writer.lines() {
-            state.line(line).allowance.record_grant(Instant::now(), id, slab.clone());
+            state.queue.line(line).load.record_grant(Instant::now(), id, slab.clone());
         }
         // The allotments take the lock when they are dropped.
         drop(state);
@@ -287,17 +262,23 @@ impl Turn<'_> {
 impl Drop for Allotted<'_> {
     fn drop(&mut self) {
         let mut state = self.0.0.lock();
-        let line = state.line(self.1);
-        line.allowance.release(self.2);
-        line.wake_first();
+        let line = state.queue.line(self.1);
+        line.load.release(self.2);
+        wake_first(line);
     }
 }
 
 impl Drop for Place<'_> {
     fn drop(&mut self) {
         let mut state = self.0.0.lock();
-        let line = state.line(self.1);
+        let line = state.queue.line(self.1);
         line.waiting.remove(&self.2);
-        line.wake_first();
+        wake_first(line);
+    }
+}
+
+fn wake_first(line: &Line) {
+    if let Some(first) = line.waiting.values().next() {
+        first.notify_one();
     }
 }
