@@ -219,21 +219,16 @@ impl Origin for Azure {
             }
             let blocks = if upload.layout.length() == 0 { 0 } else { upload.layout.parts() };
             let ids = (0..blocks).map(|number| block_id(upload, number));
-            let reply = self.put_block_list(key, request, ids, not_after, Delivery::Once).await;
-            match cloud::put_reply(reply, &self.name, not_after).change {
-                Change::ConditionFailed => cloud::name_taken(&upload.key, self.look_up(&upload.key).await),
-                change => change,
-            }
+            let sent = self.put_block_list(key, request, ids, not_after, Delivery::Once).await;
+            let reply = cloud::put_reply(sent, &self.name, not_after);
+            cloud::refuse_directory(reply, &upload.key, || self.look_up(&upload.key)).await.change
         })
     }
 
     fn put<'a>(&'a self, upload: &'a Upload, bytes: Bytes, not_after: OriginTime) -> BoxFuture<'a, PutReply> {
         Box::pin(async move {
             let reply = cloud::put_reply(self.put_blob(upload, bytes, not_after).await, &self.name, not_after);
-            match reply.change {
-                Change::ConditionFailed => cloud::name_taken(&upload.key, self.look_up(&upload.key).await).into(),
-                _ => reply,
-            }
+            cloud::refuse_directory(reply, &upload.key, || self.look_up(&upload.key)).await
         })
     }
 

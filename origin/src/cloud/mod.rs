@@ -35,12 +35,16 @@ pub(crate) struct Lookup {
     pub(crate) is_directory: bool,
 }
 
-/// Explains a commit whose condition failed, because no HEAD will show a directory.
-pub(crate) fn name_taken(key: &ObjectKey, lookup: Result<Lookup, OriginError>) -> Change {
-    if !lookup.is_ok_and(|lookup| lookup.is_directory) {
-        return Change::ConditionFailed;
+/// Turns a failed condition into a refusal if a directory has the name `key`, because no HEAD will show that.
+pub(crate) async fn refuse_directory<F>(reply: PutReply, key: &ObjectKey, look_up: impl FnOnce() -> F) -> PutReply
+where
+    F: Future<Output = Result<Lookup, OriginError>>,
+{
+    if reply.change != Change::ConditionFailed || !look_up().await.is_ok_and(|lookup| lookup.is_directory) {
+        return reply;
     }
-    Change::Failed(FailureKind::Refused.because(format!("the origin has a directory named {key}; use another key")))
+    let why = format!("the origin has a directory named {key}; use another key");
+    Change::Failed(FailureKind::Refused.because(why)).into()
 }
 
 /// The result of a conditional PUT to `origin` that was valid until `not_after`.

@@ -262,20 +262,15 @@ impl Origin for S3 {
         not_after: OriginTime,
     ) -> BoxFuture<'a, Change> {
         Box::pin(async move {
-            match self.complete(upload, receipts, not_after).await.unwrap_or_else(Change::from) {
-                Change::ConditionFailed => cloud::name_taken(&upload.key, self.look_up(&upload.key).await),
-                change => change,
-            }
+            let change = self.complete(upload, receipts, not_after).await.unwrap_or_else(Change::from);
+            cloud::refuse_directory(change.into(), &upload.key, || self.look_up(&upload.key)).await.change
         })
     }
 
     fn put<'a>(&'a self, upload: &'a Upload, bytes: Bytes, not_after: OriginTime) -> BoxFuture<'a, PutReply> {
         Box::pin(async move {
             let reply = cloud::put_reply(self.put_object(upload, bytes, not_after).await, &self.name, not_after);
-            match reply.change {
-                Change::ConditionFailed => cloud::name_taken(&upload.key, self.look_up(&upload.key).await).into(),
-                _ => reply,
-            }
+            cloud::refuse_directory(reply, &upload.key, || self.look_up(&upload.key)).await
         })
     }
 
