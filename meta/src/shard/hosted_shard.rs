@@ -1,7 +1,7 @@
 //! [`HostedShard`] joins a shard's replica with the unreplicated state of its leader.
 //!
-//! Request handlers and background tasks get it from `Groups`. Its methods are the operations that need several of its
-//! parts, such as an eviction, which blocks the victims' leases while its command is proposed.
+//! Request handlers and background tasks get it from `Groups`. This file has its parts, and the checks that a request
+//! passes before it reaches the replica. `read_leases`, `victims`, `usage` and `tier` add the other operations.
 
 use super::{
     admission::{Admitter, Growth},
@@ -21,58 +21,66 @@ use super::{
 };
 use crate::{
     calls::refusals,
-    metrics,
-    metrics::namespaces::{Meters, Namespaces},
-    replica::{
-        hosted::{Hosted, PROPOSAL_TIMEOUT},
-        proposer::AppliedCommand,
-    },
+    metrics::namespaces::Namespaces,
+    replica::{hosted::Hosted, proposer::AppliedCommand},
 };
 use quarry_meta_state::{
     Shard,
-    shard::{
-        ShardCommand, ShardOutcome, Version9Command,
-        objects::{ObjectCommand, ObjectResult},
-    },
+    shard::objects::{ObjectCommand, ObjectResult},
 };
 use quarry_proto::{refusal::Refusal, v1};
-use quarry_raft::Term;
-use quarry_wire::{
-    ids::{FeedNumber, GrantId, NamespaceId, ShardId},
-    units::LogTime,
-};
+use quarry_wire::ids::{FeedNumber, NamespaceId, ShardId};
 use std::{sync::Arc, time::Duration};
 use tokio::{
     sync::{Mutex, MutexGuard},
     time::Instant,
 };
 
-/// Maximum victims in one eviction command.
-pub(crate) const VICTIMS_MAX: usize = 256;
-
-/// A shard's replica and the local state for leases, proofs, eviction, moves, loads, uploads and reclaiming.
+/// A shard's replica, and the parts through which its leader's handlers and tasks communicate. No part is replicated.
 pub(crate) struct HostedShard {
     pub(crate) id: ShardId,
     /// The local replica, through which the leader reads the state and proposes commands.
     pub(crate) hosted: Arc<Hosted<Shard>>,
+    /// The meters of all namespaces, which the shards of this node share.
+    pub(crate) namespaces: Arc<Namespaces>,
+
+    // Writes
+    /// Admits the requests that add metadata.
     pub(crate) admission: Admitter,
-    horizon: Horizon,
-    pub(crate) leases: SlabLeases,
-    pub(crate) trees: TreeCache,
-    pub(crate) eviction: Eviction,
+    /// The history from which each writer's home set is derived.
     pub(crate) homes: Homes,
-    pub(crate) moves: MoveState,
-    pub(crate) drains: Drains,
-    pub(crate) page_moves: PageMoves,
+    /// The writers of pages that wait for the disks.
     pub(crate) page_queue: PageQueue,
-    pub(crate) reclaim: ReclaimState,
-    pub(crate) loads: LoadQueue,
-    pub(crate) tier: TierWork,
-    pub(crate) objects: ObjectWork,
     /// Queues the durable grants that wait for memory, so that a freed slab does not make all of them plan again.
     slab_queue: Mutex<()>,
-    /// Shared by all shards of this node.
-    pub(crate) namespaces: Arc<Namespaces>,
+
+    // Reads
+    /// Raises the time up to which leases need no log entry.
+    pub(super) horizon: Horizon,
+    /// The last use and the last lease of each slab.
+    pub(crate) leases: SlabLeases,
+    /// The Merkle trees from which descriptors get their paths.
+    pub(crate) trees: TreeCache,
+    /// The durable values that callers want in memory.
+    pub(crate) loads: LoadQueue,
+
+    // Freeing memory
+    /// The shortages and the rate of grants, for the eviction task.
+    pub(crate) eviction: Eviction,
+    /// The lock of moves, and the failed allocations that start compaction.
+    pub(crate) moves: MoveState,
+    /// The extents that are emptied for their return to the directory.
+    pub(crate) reclaim: ReclaimState,
+    /// The progress of each data node that drains.
+    pub(crate) drains: Drains,
+
+    // Disks and origins
+    /// The running moves of pages between journals.
+    pub(crate) page_moves: PageMoves,
+    /// The input to the tasks of the disk tier.
+    pub(crate) tier: TierWork,
+    /// The input to the uploader.
+    pub(crate) objects: ObjectWork,
 }
 
 impl HostedShard {
@@ -99,54 +107,10 @@ impl HostedShard {
         }
     }
 
-    /// Raises the lease horizon if necessary, so that it covers a lease of `wanted`.
-    pub(crate) async fn cover_lease(&self, wanted: Duration, deadline: Instant) -> Result<(), Refusal> {
-        self.horizon.ensure_covers(&self.hosted, wanted, deadline).await
-    }
-
-    /// Like [`Self::cover_lease`], but does not wait.
-    pub(crate) fn cover_later_leases(&self, wanted: Duration) -> Result<(), Refusal> {
-        self.horizon.raise_ahead(&self.hosted, wanted)
-    }
-
     /// Waits until the caller is the first of the durable grants that wait for memory. It stays so while it holds the
     /// guard.
     pub(crate) async fn queue_for_slab(&self) -> MutexGuard<'_, ()> {
         self.slab_queue.lock().await
-    }
-
-    /// The meters of a namespace that exists.
-    pub(crate) fn meters(&self, namespace: NamespaceId) -> Option<Arc<Meters>> {
-        self.hosted.read(|state| state.namespace(namespace).map(|known| self.namespaces.of(known.id)))
-    }
-
-    /// Counts the keys and the hits of a reply about a cache namespace.
-    pub(crate) fn count_lookup(&self, namespace: NamespaceId, reply: &v1::ResolveReply) {
-        if let Some(meters) = self.meters(namespace)
-            && !self.hosted.read(|it| it.is_durable(namespace))
-        {
-            meters.looked_up(reply.items.len() as u64, reply.items.iter().filter(|item| item.found).count() as u64);
-        }
-    }
-
-    /// Records that `copies` slots of a slab were committed, which counts as a use of it.
-    pub(crate) fn record_commit(&self, slab: GrantId, copies: u64, at: LogTime) {
-        let grant = self.hosted.read(|state| state.grant_of(slab).map(|it| (it.namespace, it.slot_size)));
-        if let Some((namespace, slot_size)) = grant
-            && copies > 0
-        {
-            self.leases.touch(&[slab.sequence], at);
-            if let Some(meters) = self.meters(namespace) {
-                meters.stored_bytes.add(copies * u64::from(slot_size.0));
-            }
-        }
-    }
-
-    /// The meters of a slab's namespace, and the slab's last use.
-    fn last_use(&self, slab: GrantId) -> Option<(Arc<Meters>, LogTime)> {
-        let read = |state: &Shard| Some((state.grant_of(slab)?.namespace, state.first_use(slab.sequence)));
-        let (namespace, first_use) = self.hosted.read(read)?;
-        Some((self.meters(namespace)?, first_use.max(self.leases.of(slab.sequence).last_used)))
     }
 
     /// Waits until the local replica reaches the caller's feed position.
@@ -159,8 +123,10 @@ impl HostedShard {
         Err(refusals::not_ready(format!("{} is at {position}, the request has seen {seen}", self.id), refusals::RETRY))
     }
 
-    /// Refuses a call about a durable namespace while the shard is halted. Witnesses have then shown that it has lost
-    /// changes, so its answer may be out of date.
+    /// Refuses a call about a durable namespace while the shard is *halted*, because its answer may be out of date.
+    ///
+    /// A shard halts when data nodes hold records of changes that it does not know. That happens if the folders of the
+    /// meta nodes were rolled back (decision 0019). Cache namespaces go on.
     pub(crate) fn check_history(&self, namespace: NamespaceId) -> Result<(), Refusal> {
         let is_cache = |state: &Shard| state.namespace(namespace).is_some() && !state.is_durable(namespace);
         if !self.hosted.read(|state| state.is_halted() && !is_cache(state)) {
@@ -183,83 +149,5 @@ impl HostedShard {
         let AppliedCommand { at, outcome } = self.hosted.propose(command.into(), deadline).await?;
         let outcome = outcome.into_object().ok_or_else(|| refusals::unexpected_outcome(&"that of a value command"))?;
         Ok(AppliedCommand { at, outcome })
-    }
-
-    /// Evicts these slabs. Returns false if a proposal fails.
-    pub(crate) async fn evict(&self, victims: Vec<GrantId>) -> bool {
-        for victims in victims.chunks(VICTIMS_MAX) {
-            let uses: Vec<_> = victims.iter().map(|victim| self.last_use(*victim)).collect();
-            match self.propose_eviction(victims, Instant::now() + PROPOSAL_TIMEOUT).await {
-                Ok(AppliedCommand { at, outcome: ShardOutcome::Evict(outcomes) }) => {
-                    for (outcome, last_use) in outcomes.into_iter().zip(uses) {
-                        match outcome {
-                            Ok(evicted) => {
-                                metrics::evicted(self.id, evicted);
-                                if let Some((meters, used)) = last_use {
-                                    meters.evicted(evicted.bytes, at.since(used));
-                                }
-                                self.drains.record_eviction(evicted.values.into());
-                            }
-                            // The slab changed after its selection. The next round sees the new state.
-                            Err(refusal) => tracing::debug!(shard = self.id.0, %refusal, "slab not evicted"),
-                        }
-                    }
-                }
-                Ok(other) => tracing::warn!(shard = self.id.0, outcome = ?other.outcome, "eviction failed"),
-                Err(refusal) => {
-                    tracing::debug!(shard = self.id.0, %refusal, "eviction failed");
-                    return false;
-                }
-            }
-        }
-        true
-    }
-
-    /// Proposes the eviction of `victims`, which get no lease meanwhile.
-    pub(crate) async fn propose_eviction(
-        &self,
-        victims: &[GrantId],
-        deadline: Instant,
-    ) -> Result<AppliedCommand<ShardOutcome>, Refusal> {
-        let term = self.hosted.leads()?;
-        let blocked = self.hosted.read(|state| self.leases.block(term, state, victims));
-        let blocked = blocked.ok_or_else(|| refusals::not_ready("the leader's term has ended", refusals::RETRY))?;
-        let command = ShardCommand::Version9(Version9Command::Evict { victims: blocked });
-        self.propose_and_unblock(term, command, victims.to_vec(), deadline).await
-    }
-
-    /// Starts the record of leases for `term`, and unblocks the victims of evictions whose proposals have failed. Such
-    /// a proposal may still be applied, so its victims get no lease until a later entry is.
-    pub(crate) async fn settle_leases(&self, term: Term) {
-        self.hosted.read(|state| self.leases.enter(term, state));
-        let victims = self.leases.take_in_doubt(term);
-        if victims.is_empty() {
-            return;
-        }
-        // Entries keep the order of their proposals, so this one is applied after the failed ones, if they ever are.
-        let barrier = ShardCommand::Tick { horizon: None };
-        let deadline = Instant::now() + PROPOSAL_TIMEOUT;
-        if let Err(refusal) = self.propose_and_unblock(term, barrier, victims, deadline).await {
-            tracing::debug!(shard = self.id.0, %refusal, "failed eviction not settled");
-        }
-    }
-
-    /// Proposes `command`, and allows leases on `victims` again once it is applied. After a failure they stay blocked,
-    /// until the next round of eviction calls [`Self::settle_leases`].
-    async fn propose_and_unblock(
-        &self,
-        term: Term,
-        command: ShardCommand,
-        victims: Vec<GrantId>,
-        deadline: Instant,
-    ) -> Result<AppliedCommand<ShardOutcome>, Refusal> {
-        let done = self.hosted.propose_in(term, command, deadline).await;
-        if done.is_ok() {
-            self.leases.unblock(term, &victims);
-        } else {
-            self.leases.doubt(term, victims);
-            self.eviction.request_round();
-        }
-        done
     }
 }

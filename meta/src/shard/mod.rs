@@ -14,6 +14,8 @@
 //! | `homes` | the history from which home sets are derived |
 //! | `allowance`, `page_queue` | the pages that writers may have in flight, and the writers that wait |
 //! | `eviction`, `reclaim`, `moves` | the input to eviction, to the return of extents and to compaction |
+//! | `victims` | proposing evictions, whose slabs get no lease meanwhile |
+//! | `usage` | counting lookups and commits by namespace |
 //! | `pin_limit` | the namespaces that lack room, for whose sake new pins are limited |
 //! | `loads`, `disk_loads` | the values that callers want in memory, from journals and from the disk tier |
 //! | `pending_loads` | the table through which the callers of a key share one load |
@@ -45,6 +47,9 @@ pub(crate) mod suspend;
 pub(crate) mod tier;
 pub(crate) mod tree;
 mod turns;
+mod usage;
+mod victims;
 pub(crate) mod volatility;
 
-pub(crate) use hosted_shard::{HostedShard, VICTIMS_MAX};
+pub(crate) use hosted_shard::HostedShard;
+pub(crate) use victims::VICTIMS_MAX;

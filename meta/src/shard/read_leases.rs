@@ -100,13 +100,25 @@ fn short_lease(payload_bytes: u64) -> Duration {
     LEASE_SHORT.max(Duration::from_millis(payload_bytes / SLOW_READ_BYTES_PER_MS))
 }
 
+impl HostedShard {
+    /// Raises the lease horizon if necessary, so that it covers a lease of `wanted`.
+    pub(crate) async fn cover_lease(&self, wanted: Duration, deadline: Instant) -> Result<(), Refusal> {
+        self.horizon.ensure_covers(&self.hosted, wanted, deadline).await
+    }
+
+    /// Like [`Self::cover_lease`], but does not wait.
+    pub(crate) fn cover_later_leases(&self, wanted: Duration) -> Result<(), Refusal> {
+        self.horizon.raise_ahead(&self.hosted, wanted)
+    }
+}
+
 /// Raises the horizon of one shard, one raise at a time.
 #[derive(Default)]
 pub(crate) struct Horizon(Arc<Mutex<()>>);
 
 impl Horizon {
     /// Raises the horizon if necessary to cover a lease of `requested`, capped at [`LEASE_MAX`].
-    pub(crate) async fn ensure_covers(
+    async fn ensure_covers(
         &self,
         shard: &Arc<Hosted<Shard>>,
         requested: Duration,
@@ -126,7 +138,7 @@ impl Horizon {
     }
 
     /// Raises the horizon in the background, if later leases of `requested` would soon have to wait for it.
-    pub(crate) fn raise_ahead(&self, shard: &Arc<Hosted<Shard>>, requested: Duration) -> Result<(), Refusal> {
+    fn raise_ahead(&self, shard: &Arc<Hosted<Shard>>, requested: Duration) -> Result<(), Refusal> {
         if margin(shard)? < (requested.min(LEASE_MAX) + RAISE_LEAD).max(HORIZON_AHEAD / 2)
             && let Ok(guard) = Arc::clone(&self.0).try_lock_owned()
         {
