@@ -1,5 +1,8 @@
 //! Applies each [`TierCommand`] on every replica, and keeps the disk entries in step with commits.
 //!
+//! A disk is a *ring*: its node writes at rising positions, and thereby overwrites the oldest frames. The shard never
+//! touches a disk. It only adds an entry when a node reports a copy, and drops the entry when that copy is gone.
+//!
 //! A *group marker* ([`is_marker`]) is a value whose existence hides the blocks of a cleared block group. Those blocks
 //! may outlast it on disk, so it keeps a disk entry even without a copy.
 
@@ -23,6 +26,7 @@ const DROPS_MAX: usize = 4096;
 
 impl Shard {
     pub(in crate::shard) fn apply_tier(&mut self, command: TierCommand) -> ShardOutcome {
+        // A command raises the shard to the version that introduced it. Snapshots before version 10 omit the tier.
         self.enter_version_10();
         match command {
             TierCommand::Disk(report) => self.follow_disk(report),
@@ -35,7 +39,7 @@ impl Shard {
             }
             TierCommand::Lost { node, positions } => {
                 for position in positions {
-                    self.overwrite(Place { node, position });
+                    self.drop_disk_copy(Place { node, position });
                 }
             }
             TierCommand::Moved { disks, positions } => {
@@ -55,13 +59,14 @@ impl Shard {
         let is_replaced = self.disk_of(node) != report.id;
         // Group markers get entries only while the shard has a disk, so the first disk catches up on them.
         if self.tier.disks.is_empty() {
-            self.enter_markers();
+            self.add_marker_entries();
         }
         for place in Vec::from_iter(self.tier.voided_by(report).take(DROPS_MAX)) {
             if is_replaced {
+                // The new disk has overwritten nothing, so its first spills are not limited.
                 self.tier.lose(place);
             } else {
-                self.overwrite(place);
+                self.drop_disk_copy(place);
             }
         }
         if is_replaced && self.tier.places_of(node).next().is_some() {
@@ -76,9 +81,10 @@ impl Shard {
         }
     }
 
-    /// Drops the copy at `place`. If the value is still in memory, this marks its slab, so that its next spill counts
-    /// as a rewrite, which the backlog limits.
-    fn overwrite(&mut self, place: Place) {
+    /// Forgets the copy at `place`, on a disk that stays in use. If the value is still in memory, the leader would spill
+    /// it again as a new one, and a full ring would rewrite it for ever. Its slab is therefore marked as *overwritten*,
+    /// and the backlog limits the spills of such slabs.
+    fn drop_disk_copy(&mut self, place: Place) {
         let key = self.tier.lose(place);
         if self.supports(Feature::RewriteCredit)
             && let Some(value) = key.and_then(|key| self.values.get(&key))
@@ -87,12 +93,14 @@ impl Shard {
         }
     }
 
+    /// Makes further spills of `slab` count as rewrites.
     pub(in crate::shard) fn mark_overwritten(&mut self, slab: Ordinal) {
         if let Some(slab) = self.slabs.get_mut(&slab) {
             slab.is_overwritten = true;
         }
     }
 
+    /// The marked slabs, for a snapshot.
     pub(in crate::shard) fn overwritten_slabs(&self) -> Vec<Ordinal> {
         self.slabs.iter().filter(|(_, slab)| slab.is_overwritten).map(|(id, _)| *id).collect()
     }
@@ -116,7 +124,7 @@ impl Shard {
             if self.tier.entries.len() > DISK_VALUES_MAX {
                 let oldest = self.tier.places_of(node).next();
                 if let Some(place) = oldest {
-                    self.overwrite(place);
+                    self.drop_disk_copy(place);
                 }
             }
         }
@@ -126,23 +134,23 @@ impl Shard {
     pub(in crate::shard) fn supersede_on_disk(&mut self, key: &ValueKey, put: &CommitEntry) {
         self.tier.remove(key);
         if !self.tier.disks.is_empty() && is_marker(&key.key) && !self.is_durable(key.namespace) {
-            self.enter_marker(key.clone(), put.version, put.content());
+            self.add_marker_entry(key.clone(), put.version, put.content());
         }
     }
 
     /// Gives entries to the markers that were put before the shard had a disk.
-    fn enter_markers(&mut self) {
+    fn add_marker_entries(&mut self) {
         let caches = self.namespaces.keys().copied().filter(|namespace| !self.is_durable(*namespace));
         let markers = caches.flat_map(|namespace| {
             self.list(namespace, GROUP_MARKER_PREFIX.as_bytes(), None).map(move |it| (namespace, it.key))
         });
         for it in Vec::from_iter(markers.filter_map(|(namespace, key)| self.resolve(namespace, key))) {
             let content = Content { kind: it.kind, payload_bytes: it.payload_bytes, payload_crc: it.payload_crc };
-            self.enter_marker(ValueKey::new(it.namespace, it.key), it.version, content);
+            self.add_marker_entry(ValueKey::new(it.namespace, it.key), it.version, content);
         }
     }
 
-    fn enter_marker(&mut self, key: ValueKey, version: Version, content: Content) {
+    fn add_marker_entry(&mut self, key: ValueKey, version: Version, content: Content) {
         // The limit of entries leaves some room for markers, which cannot displace others.
         if self.tier.entries.len() < DISK_VALUES_MAX + DROPS_MAX {
             self.tier.insert(key, Entry { version, content, place: None });
