@@ -4,10 +4,10 @@ use crate::trust::{Authority, DAY, raw_writer_as, server_addresses};
 use bytes::Bytes;
 use prost::Message;
 use quarry_client::{Client, Cluster, NamespaceSpec, ObjectsSpec, Options};
-use quarry_proto::{calls::CALLS, multiplex, protocol::HEADER, refusal::Refusal, v1};
+use quarry_proto::{calls::CALLS, multiplex, protocol::HEADER, refusal::Refusal, rpc::Verbatim, v1};
 use quarry_tests::{
     TestCluster,
-    bare::{BareStream, RawCodec},
+    bare::BareStream,
     calls::{self, CallFailure},
     cluster::{SHARD, small},
     raw::{GrantParams, RawWriter},
@@ -80,7 +80,7 @@ async fn send(channel: Channel, path: &'static str, body: Bytes) -> Result<Vec<B
     request.metadata_mut().insert(HEADER, PROTOCOL_MAX.into());
     let mut grpc = Grpc::new(channel);
     grpc.ready().await.unwrap();
-    let mut reply = grpc.server_streaming(request, PathAndQuery::from_static(path), RawCodec).await?.into_inner();
+    let mut reply = grpc.server_streaming(request, PathAndQuery::from_static(path), Verbatim).await?.into_inner();
     let mut messages = Vec::new();
     while let Some(message) = reply.message().await? {
         messages.push(message);

@@ -1,56 +1,14 @@
 //! gRPC calls with raw bodies, for sending invalid messages and for forwarding replies unchanged.
 
-use bytes::{Buf as _, BufMut as _, Bytes};
+use bytes::Bytes;
 use futures::channel::mpsc::{UnboundedSender, unbounded};
 use prost::Message as _;
-use quarry_proto::{multiplex, protocol::HEADER, v1};
+use quarry_proto::{multiplex, protocol::HEADER, rpc::Verbatim, v1};
 use quarry_wire::limits::{MESSAGE_BYTES_MAX, PROTOCOL_MAX};
 use tonic::{
-    Request, Response, Status, Streaming,
-    client::Grpc,
-    codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
-    codegen::http::uri::PathAndQuery,
-    metadata::MetadataValue,
+    Request, Response, Status, Streaming, client::Grpc, codegen::http::uri::PathAndQuery, metadata::MetadataValue,
     transport::Channel,
 };
-
-/// A codec that passes bodies through unchanged.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct RawCodec;
-
-impl Codec for RawCodec {
-    type Encode = Bytes;
-    type Decode = Bytes;
-    type Encoder = Self;
-    type Decoder = Self;
-
-    fn encoder(&mut self) -> Self {
-        Self
-    }
-    fn decoder(&mut self) -> Self {
-        Self
-    }
-}
-
-impl Encoder for RawCodec {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn encode(&mut self, body: Bytes, to: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        to.put(body);
-        Ok(())
-    }
-}
-
-impl Decoder for RawCodec {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn decode(&mut self, from: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
-        let length = from.remaining();
-        Ok(Some(from.copy_to_bytes(length)))
-    }
-}
 
 /// Calls `method` (`/quarry.v1.Service/Method`) with `body` and the newest protocol version.
 ///
@@ -73,7 +31,7 @@ pub async fn forward(
 ) -> Result<Response<Bytes>, Status> {
     let mut grpc = Grpc::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
     grpc.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
-    grpc.unary(request, method, RawCodec).await
+    grpc.unary(request, method, Verbatim).await
 }
 
 /// A multiplexed stream on which a test sends any bytes as a message. Dropping it ends the stream.
@@ -94,7 +52,7 @@ impl BareStream {
         request.metadata_mut().insert(HEADER, MetadataValue::from(PROTOCOL_MAX));
         let mut grpc = Grpc::new(channel);
         grpc.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
-        let replies = grpc.streaming(request, PathAndQuery::from_static(multiplex::PATH), RawCodec).await?;
+        let replies = grpc.streaming(request, PathAndQuery::from_static(multiplex::PATH), Verbatim).await?;
         Ok(Self { requests: Some(requests), replies: replies.into_inner() })
     }
 

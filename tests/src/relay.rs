@@ -8,7 +8,7 @@
 use crate::{bare, calls::CALL_TIMEOUT};
 use bytes::Bytes;
 use quarry_local::{LocalCluster, Member};
-use quarry_proto::{multiplex::Dispatch, protocol};
+use quarry_proto::{multiplex::Dispatch, protocol, rpc::Verbatim};
 use quarry_trust::Multiplexer;
 use quarry_wire::limits::PROTOCOL_MAX;
 use std::{
@@ -306,7 +306,7 @@ impl<N: Named> Service<http::Request<Body>> for RelayService<N> {
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         let method = http::uri::PathAndQuery::try_from(request.uri().path()).expect("the path comes from a valid URI");
         let relay = self.0.clone();
-        Box::pin(async move { Ok(Grpc::new(bare::RawCodec).unary(ForwardCall { relay, method }, request).await) })
+        Box::pin(async move { Ok(Grpc::new(Verbatim).unary(ForwardCall { relay, method }, request).await) })
     }
 }
 

@@ -117,7 +117,8 @@ impl Encoded {
 }
 
 /// The codec of messages that are already encoded.
-struct Verbatim;
+#[derive(Debug)]
+pub struct Verbatim;
 
 impl Codec for Verbatim {
     type Encode = Bytes;
