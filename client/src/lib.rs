@@ -22,7 +22,7 @@
 //!
 //! | layer | modules | role |
 //! | --- | --- | --- |
-//! | handles | `client`, `namespace`, `objects`, `blocks`, `weights` | the public API; `shared` owns the layers below |
+//! | handles | `client`, `namespace`, `objects`, `checkpoints`, `blocks`, `weights` | the public API; `shared` owns the layers below |
 //! | data paths | `read`, `write` | descriptors, leases and checks; slabs, frames and commits |
 //! | transports | `session`, `endpoints` | requests to the cluster; one-sided operations on the fabric |
 //!
@@ -34,6 +34,7 @@
 #![warn(missing_docs)]
 
 pub mod blocks;
+mod checkpoints;
 mod checksum;
 mod client;
 mod config;
@@ -56,6 +57,7 @@ mod write;
 // Makes an `async fn` return a boxed future. It is then compiled here, and not again in each crate that awaits it.
 use async_recursion::async_recursion as boxed;
 
+pub use checkpoints::{Checkpoint, CheckpointState, Pruned, Pruning, Removal, Resume, Retention, Run, Steps, rules};
 pub use client::{
     Client, NamespaceSpec,
     builder::ClientBuilder,
@@ -84,10 +86,9 @@ pub use namespace::{
     reserve::{Reserved, ReservedMany},
 };
 pub use objects::{
-    Checkpoint, CheckpointState, Deletion, FolderPage, LeftOut, Multipart, MultipartPage, MultipartStat, Object,
-    ObjectError, ObjectOptions, ObjectPage, ObjectStat, ObjectStream, ObjectWriter, Objects, ObjectsSpec, OriginCheck,
-    OriginFailure, OriginFailureKind, OriginStep, Part, PartChoice, PartId, PartWriter, PrefixDeletion, Progress,
-    Pruned, Pruning, Removal, Resume, Retention, Run, Steps, rules,
+    Deletion, FolderPage, LeftOut, Multipart, MultipartPage, MultipartStat, Object, ObjectError, ObjectOptions,
+    ObjectPage, ObjectStat, ObjectStream, ObjectWriter, Objects, ObjectsSpec, OriginCheck, OriginFailure,
+    OriginFailureKind, OriginStep, Part, PartChoice, PartId, PartWriter, PrefixDeletion, Progress,
 };
 pub use quarry_fabric::{CongestionControl, FabricError};
 pub use quarry_proto::refusal::Refusal;

@@ -42,7 +42,7 @@ mod _native {
         logs::open_log,
         memory::{RawMemory, SharedMemory},
         namespace::Namespace,
-        objects::{Multipart, Objects, Reader, Rules, Run, RunWatch, Writer},
+        objects::{Multipart, Objects, Reader, Rules, Run, RunWatch, Save, Writer},
         pin::Pin,
         queue::Queue,
         value::Value,

@@ -12,7 +12,6 @@ use super::{
     options::ObjectOptions,
     overwrite::mismatch,
     requests::shards::Target,
-    run::names::{is_marker, is_of_other_step},
     types::{Deletion, ObjectStat, PrefixDeletion, Record},
 };
 use crate::{
@@ -20,6 +19,7 @@ use crate::{
     error::CallError,
     limits::{deadline::Deadline, poll_pause},
 };
+use quarry_checkpoint::names::{is_marker, is_of_other_step};
 use quarry_proto::v1;
 use quarry_wire::object::{ObjectKey, UploadState};
 use std::collections::BTreeMap;

@@ -64,9 +64,9 @@ use tokio::{io::AsyncRead, task::JoinError, time::Instant};
 /// A cancelled put stores the whole object or nothing. A cancelled delete or persist may still take effect.
 #[derive(Clone, Debug)]
 pub struct Objects {
-    pub(super) shared: Arc<Shared>,
+    pub(crate) shared: Arc<Shared>,
     pub(super) namespace: Arc<ObjectNamespace>,
-    pub(super) options: Arc<ObjectOptions>,
+    pub(crate) options: Arc<ObjectOptions>,
     /// Whether keys may end with a slash.
     pub(super) has_folders: bool,
 }
@@ -393,7 +393,7 @@ impl Objects {
     }
 
     /// The limits of a call that begins now. Fails once the client is closing.
-    pub(super) fn limit(&self) -> Result<TimeLimit, ObjectError> {
+    pub(crate) fn limit(&self) -> Result<TimeLimit, ObjectError> {
         let session = &self.shared.session;
         if session.is_closing() {
             return Err(CallError::Closed.into());
@@ -401,7 +401,7 @@ impl Objects {
         Ok(TimeLimit::new(&session.options, self.options.timeout))
     }
 
-    pub(super) fn shards(&self) -> Shards {
+    pub(crate) fn shards(&self) -> Shards {
         Shards {
             session: Arc::clone(&self.shared.session),
             namespace: self.info().id,
@@ -410,7 +410,7 @@ impl Objects {
         }
     }
 
-    pub(super) fn origin(&self) -> Origin<'_> {
+    pub(crate) fn origin(&self) -> Origin<'_> {
         Origin { shared: &self.shared, namespace: self.info().id }
     }
 }

@@ -9,9 +9,8 @@
 //! | `list`, `persist`, `delete`, `md5`, `namespaces` | the other calls |
 //! | `keys` | the keys that a handle accepts, and the folders of S3 tools |
 //! | `overwrite` | the conditions of a put |
-//! | `run` | the checkpoints of a training run, and their markers: objects that are uploaded after others |
+//! | `markers` | the list of the objects that must be uploaded before a marker |
 //! | `moves` | deciding when the source of a move may be deleted |
-//! | `rules` | the parts of `run` and `moves` that the front ends call |
 //! | `batch` | sharing requests among concurrent calls |
 //! | `options`, `types`, `error` | the arguments, results and errors of the calls |
 //! | `requests` | requests to the shards and the origin |
@@ -22,19 +21,18 @@ mod error;
 mod get;
 mod handle;
 mod keys;
-mod list;
+pub(crate) mod list;
+pub(crate) mod markers;
 mod md5;
-mod moves;
+pub(crate) mod moves;
 mod multipart;
 mod namespaces;
 mod options;
 mod overwrite;
 mod persist;
 mod put;
-mod requests;
-pub mod rules;
-mod run;
-mod types;
+pub(crate) mod requests;
+pub(crate) mod types;
 
 pub use error::{ObjectError, OriginFailure, OriginFailureKind};
 pub use get::{object::Object, stream::ObjectStream};
@@ -42,7 +40,6 @@ pub use handle::Objects;
 pub use multipart::{Multipart, MultipartPage, MultipartStat, Part, PartChoice, PartId, PartWriter};
 pub use options::{ObjectOptions, ObjectsSpec, Progress};
 pub use put::writer::ObjectWriter;
-pub use run::{Checkpoint, CheckpointState, Pruned, Pruning, Removal, Resume, Retention, Run, Steps};
 pub use types::{Deletion, FolderPage, LeftOut, ObjectPage, ObjectStat, OriginCheck, OriginStep, PrefixDeletion};
 
 use handle::task_output;

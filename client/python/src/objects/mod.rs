@@ -7,7 +7,7 @@
 //! | --- | --- |
 //! | `handle` | the calls on a namespace of objects |
 //! | `reader`, `writer`, `multipart` | reads and puts that take several calls |
-//! | `run`, `rules` | checkpoints |
+//! | `run`, `rules`, `save` | checkpoints |
 //! | `terms`, `stat` | options from Python, and metadata for it |
 
 mod handle;
@@ -15,6 +15,7 @@ mod multipart;
 mod reader;
 mod rules;
 mod run;
+mod save;
 mod stat;
 mod terms;
 mod writer;
@@ -24,6 +25,7 @@ pub(crate) use multipart::Multipart;
 pub(crate) use reader::Reader;
 pub(crate) use rules::{Rules, RunWatch};
 pub(crate) use run::{Run, span};
+pub(crate) use save::Save;
 pub(crate) use terms::{Spec, upload_mode};
 pub(crate) use writer::Writer;
 

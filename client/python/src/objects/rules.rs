@@ -12,8 +12,12 @@ use crate::{
 };
 use futures::FutureExt as _;
 use pyo3::prelude::*;
+use quarry_checkpoint::{
+    overwrite::{self, Retraction},
+    save::Seen,
+};
 use quarry_client::{
-    Checkpoint, Metadata, ObjectError,
+    Checkpoint, Metadata, ObjectError, UploadState,
     rules::{self, FoundPart, MarkerPlan, ObjectLocation, RequiredPart, UploadWait},
 };
 use std::{
@@ -38,12 +42,19 @@ impl End<'_> {
     }
 }
 
-/// The attributes of `quarry_store.ObjectStat` that decide whether it is an intact part.
+/// The attributes of `quarry_store.ObjectStat` that the rules decide on.
 #[derive(FromPyObject)]
-struct Found {
+pub(super) struct Found {
     version: Option<String>,
     size: u64,
     state: Option<String>,
+}
+
+impl Found {
+    pub(super) fn seen(&self) -> PyResult<Seen> {
+        let state = UploadState::ALL.into_iter().find(|state| Some(state.name()) == self.state.as_deref());
+        Ok(Seen { version: self.version.as_deref().map(version).transpose()?, state })
+    }
 }
 
 /// The items of [`quarry_client::rules`], as static members.
@@ -104,12 +115,29 @@ impl Rules {
     #[staticmethod]
     fn part_fault(found: Found, named_version: Option<&str>, length_min: u64) -> PyResult<Option<&'static str>> {
         let required = RequiredPart { version: named_version.map(version).transpose()?, length_min };
-        let found = FoundPart {
-            version: found.version.as_deref().map(version).transpose()?,
-            length: found.size,
-            is_expired: found.state.as_deref() == Some(quarry_client::UploadState::Expired.name()),
-        };
+        let Seen { version, state } = found.seen()?;
+        let found = FoundPart { version, length: found.size, is_expired: state == Some(UploadState::Expired) };
         Ok(required.check(found).err().map(rules::PartFault::text))
+    }
+
+    #[staticmethod]
+    fn covers_folder(marker: &str) -> bool {
+        overwrite::covers_folder(marker)
+    }
+
+    /// Those of `keys` that may change only after the retraction of `marker`.
+    #[staticmethod]
+    fn guarded_by(marker: &str, named: BTreeSet<String>, keys: Vec<String>) -> Vec<String> {
+        keys.into_iter().filter(|key| overwrite::needs_retraction(marker, &named, key)).collect()
+    }
+
+    #[staticmethod]
+    fn retraction(marker: Found, takes_hidden: bool) -> PyResult<&'static str> {
+        Ok(match Retraction::of(marker.seen()?, takes_hidden) {
+            Retraction::Refused => "refused",
+            Retraction::InCluster => "in_cluster",
+            Retraction::InOrigin => "in_origin",
+        })
     }
 
     #[staticmethod]

@@ -12,7 +12,7 @@ use super::{
 use crate::{
     boxed,
     limits::TimeLimit,
-    objects::{Objects, error::ObjectError, persist, run::markers, types::ObjectStat},
+    objects::{Objects, error::ObjectError, markers, persist, types::ObjectStat},
     session::calls::Scope,
 };
 use bytes::{BufMut as _, Bytes};

@@ -2,4 +2,4 @@
 
 pub(super) mod origin;
 pub(super) mod pages;
-pub(super) mod shards;
+pub(crate) mod shards;

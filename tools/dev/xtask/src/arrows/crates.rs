@@ -1,7 +1,7 @@
 //! Checks the dependencies between workspace crates and the location of unsafe code.
 //!
-//! The allowed dependencies enforce the layering: `raft` knows no protocol of Quarry, `meta-state` is pure, and data
-//! nodes and clients do not depend on the meta node. Dev-dependencies are exempt.
+//! The allowed dependencies enforce the layering: `raft` knows no protocol of Quarry, `meta-state` and `checkpoint` are
+//! pure, and data nodes and clients do not depend on the meta node. Dev-dependencies are exempt.
 
 use super::{CheckError, read, rust_files};
 use serde::Deserialize;
@@ -53,9 +53,13 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "quarry-wire",
         ],
     ),
-    ("quarry-client", &["quarry-cluster", "quarry-fabric", "quarry-proto", "quarry-trust", "quarry-wire"]),
+    ("quarry-checkpoint", &["quarry-wire"]),
+    (
+        "quarry-client",
+        &["quarry-checkpoint", "quarry-cluster", "quarry-fabric", "quarry-proto", "quarry-trust", "quarry-wire"],
+    ),
     ("quarry-gateway", &["quarry-client"]),
-    ("quarry-python", &["quarry", "quarry-client", "quarry-fabric"]),
+    ("quarry-python", &["quarry", "quarry-checkpoint", "quarry-client", "quarry-fabric"]),
     // The next two crates must not depend on the daemons, so that a daemon change does not rebuild the benchmarks.
     ("quarry-tools-common", &["quarry-client", "quarry-fabric", "quarry-proto", "quarry-wire"]),
     (
@@ -122,6 +126,7 @@ const ALL: &[&str] = &[
     "quarry-meta-state",
     "quarry-meta",
     "quarry-datanode",
+    "quarry-checkpoint",
     "quarry-client",
     "quarry-gateway",
     "quarry-tools-common",

@@ -11,7 +11,7 @@ const LAYERS: [(&str, &str); 3] = [
     (
         "client/src",
         "gather types error copiers checksum metrics stats config session limits endpoints read write shared namespace \
-         client objects blocks weights",
+         client objects checkpoints blocks weights",
     ),
     (
         "datanode/src",

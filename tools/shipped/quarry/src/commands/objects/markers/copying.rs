@@ -10,6 +10,7 @@ use crate::commands::objects::{
     warn,
 };
 use futures::{StreamExt as _, stream};
+use quarry_checkpoint::overwrite::Retraction;
 use quarry_client::{
     Deletion, NAMED_MAX, ObjectKey, ObjectOptions, ObjectStat, Objects, UploadState, Version,
     rules::{MarkerPlan, marker_ttl, parts_prefix, remove_unused_files},
@@ -259,7 +260,7 @@ enum Earlier<'a> {
 async fn find_earlier(target: Option<&Target>) -> Result<Option<Earlier<'_>>, Failure> {
     let path = match target {
         Some(Target::Object(objects, key)) => {
-            let stat = objects.stat(key).await?.filter(|stat| stat.version.is_some());
+            let stat = objects.stat(key).await?.filter(|stat| retraction(objects, stat) != Retraction::Refused);
             return Ok(stat.map(|stat| Earlier::Object(objects, Box::new(stat))));
         }
         Some(Target::InFolder(root, relative)) => prepare(root, relative, true)?,
@@ -268,11 +269,13 @@ async fn find_earlier(target: Option<&Target>) -> Result<Option<Earlier<'_>>, Fa
     Ok(path.is_file().then_some(Earlier::File(path)))
 }
 
+fn retraction(objects: &Objects, marker: &ObjectStat) -> Retraction {
+    Retraction::of(marker.into(), objects.overwrites() && marker.state != Some(UploadState::Never))
+}
+
 /// Deletes a marker that the command puts again, and fails unless the origin is rid of it too.
 pub(in crate::commands::objects) async fn delete_marker(objects: &Objects, stat: &ObjectStat) -> Result<(), Failure> {
-    // During an outage, the delete would take effect and the copy could not follow. The listing fails before that.
-    let is_exposed = matches!(stat.state, None | Some(UploadState::Uploading | UploadState::Uploaded));
-    if is_exposed || objects.overwrites() && stat.state != Some(UploadState::Never) {
+    if retraction(objects, stat) != Retraction::InCluster {
         objects.list(&stat.key, None, 1).await?;
     }
     let options = ObjectOptions::new().include_origin_only(true).if_unchanged(stat);

@@ -4,10 +4,7 @@
 //! All checkpoints of a model have files of the same names and lengths, so only the contents show to which one a part
 //! belongs.
 
-use super::{
-    faults::{check_object, refusal},
-    names::{resolve, split},
-};
+use super::faults::{check_object, refusal};
 use crate::commands::{
     objects::{
         input::{Input, Source},
@@ -15,6 +12,7 @@ use crate::commands::{
     },
     values::destination::folder_of,
 };
+use quarry_checkpoint::names::{resolve, split};
 use quarry_client::{ObjectKey, ObjectStat, Objects, Version};
 use quarry_tools_common::exit::Failure;
 use std::path::Path;

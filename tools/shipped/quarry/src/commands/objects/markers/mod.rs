@@ -6,7 +6,6 @@
 //!
 //! | module | responsibility |
 //! | --- | --- |
-//! | `names` | the paths from a marker to its parts |
 //! | `scan` | reading each marker, and refusing a broken one before any byte moves |
 //! | `earlier` | the parts that a command leaves out, and that the destination must have already |
 //! | `faults` | the messages about a broken marker |
@@ -16,7 +15,6 @@
 mod copying;
 mod earlier;
 mod faults;
-mod names;
 mod removal;
 mod scan;
 

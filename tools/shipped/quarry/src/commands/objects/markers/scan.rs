@@ -13,7 +13,6 @@ use crate::commands::{
             Marker, Place,
             earlier::find_copy,
             faults::{BROKEN_HINT, check_object, refusal},
-            names::{relative, resolve, split},
         },
         metadata::CALLS_MAX,
         printable,
@@ -23,6 +22,7 @@ use crate::commands::{
     values::sources::is_input,
 };
 use futures::{StreamExt as _, stream};
+use quarry_checkpoint::names::{relative, resolve, split};
 use quarry_client::{
     Checkpoint, ObjectKey, ObjectOptions, Objects, Version,
     rules::{COMMIT_FILE, FoundPart, PathIndex, RequiredPart, find_replaced_part, is_marker_by_name, parts_prefix},

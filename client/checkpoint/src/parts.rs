@@ -1,9 +1,9 @@
-//! Judges whether an object is the part that a marker requires, and how long the marker may last. No I/O.
+//! Judges whether an object is the part that a marker requires, and how long the marker may last.
 //!
 //! A checkpoint's marker is its `.metadata`, and its *parts* are the files that the marker refers to. Runs use these
 //! rules to judge a checkpoint, and Python calls them too.
 
-use crate::objects::types::ObjectStat;
+use crate::File;
 use quarry_wire::{object::UploadState, version::Version};
 use std::time::Duration;
 
@@ -68,8 +68,8 @@ impl RequiredPart {
     }
 }
 
-impl From<&ObjectStat> for FoundPart {
-    fn from(stat: &ObjectStat) -> Self {
+impl From<&File> for FoundPart {
+    fn from(stat: &File) -> Self {
         Self { version: stat.version, length: stat.length, is_expired: stat.state == Some(UploadState::Expired) }
     }
 }

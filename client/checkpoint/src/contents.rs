@@ -1,9 +1,9 @@
-//! Reads from the bytes of a `.metadata` which files its checkpoint needs. A pickle is scanned and never run. No I/O.
+//! Reads from the bytes of a `.metadata` which files its checkpoint needs. A pickle is scanned and never run.
 //!
 //! PyTorch writes `.metadata` in Python's pickle format, and Quarry's callback for Transformers writes JSON. The
 //! scanner of a run needs the files to tell whether a checkpoint is complete, and a save by URL renames them.
 
-use super::{folder::Checkpoint, names::PART_SUFFIX};
+use crate::{folder::Checkpoint, names::PART_SUFFIX};
 use serde::Deserialize;
 use std::collections::BTreeMap;
 

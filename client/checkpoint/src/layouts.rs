@@ -1,11 +1,11 @@
-//! Recognises finished saves that a run cannot resume from, so that it does not report itself as new. No I/O.
+//! Recognises finished saves that a run cannot resume from, so that it does not report itself as new.
 //!
 //! Only names are known here. A wrong guess causes an error or a warning, and never a delete.
 //!
 //! A *part* is a `.distcp` file, which one rank (process) of PyTorch writes. A *marker* here is the `.metadata` of a
 //! folder or the `__RANK.metadata` of one rank, which is written after its parts.
 
-use super::names::{COMMIT_FILE, PART_SUFFIX, is_covered, is_marker, is_written_by_save, parts_prefix, split};
+use crate::names::{COMMIT_FILE, PART_SUFFIX, is_covered, is_marker, is_written_by_save, parts_prefix, split};
 use std::collections::BTreeSet;
 
 /// The ends of the files that hold a whole model, or that Transformers writes after its weights.
@@ -19,7 +19,7 @@ const STEP_WORDS: [&str; 6] = ["step", "iter", "epoch", "checkpoint", "ckpt", "m
 const SAVE_NAMES: [&str; 6] = ["last", "latest", "best", "final", "checkpoint", "checkpoints"];
 
 /// The file that shows a finished save in a folder without `.metadata`. `names` are the paths within the folder.
-pub(super) fn finished_save<'a>(names: &[&'a str]) -> Option<&'a str> {
+pub fn finished_save<'a>(names: &[&'a str]) -> Option<&'a str> {
     if let Some(marker) = names.iter().find(|name| is_marker(name)) {
         return if lacks_a_marker(names) { None } else { Some(marker) };
     }
@@ -40,12 +40,12 @@ fn lacks_a_marker(names: &[&str]) -> bool {
     })
 }
 
-pub(super) fn is_model_file(name: &str) -> bool {
+pub fn is_model_file(name: &str) -> bool {
     MODEL_SUFFIXES.iter().any(|suffix| name.ends_with(suffix))
 }
 
 /// Whether a file or folder is named as other trainers name a save, like `global_step100` or `last.ckpt`.
-pub(super) fn is_named_like_a_save(name: &str) -> bool {
+pub fn is_named_like_a_save(name: &str) -> bool {
     let name = name.to_ascii_lowercase();
     let stem = MODEL_SUFFIXES.iter().find_map(|suffix| name.strip_suffix(suffix)).unwrap_or(&name);
     let mut after_words = STEP_WORDS.iter().filter_map(|word| Some(stem.rsplit_once(word)?.1));

@@ -3,24 +3,16 @@
 //! Such a marker names no versions. The parts of a save have names of their own, but a copy keeps the names that stock
 //! PyTorch gives to those of every save. If it ends during an outage before its marker, a load would mix two saves.
 
-use super::{
-    names::{PART_SUFFIX, is_marker, split},
-    scanner::RunScanner,
-};
+use super::scanner::RunScanner;
 use crate::{
     boxed,
-    objects::{Objects, error::ObjectError, types::ObjectStat},
+    objects::{ObjectError, Objects},
 };
-use quarry_wire::object::UploadState;
-
-/// The words that follow the name of such a part in a message.
-pub(super) const REPLACED: &str = "was replaced in the cluster, and may belong to another save; see \"Replaced files\" in \
-    docs/reference/runs.md";
-
-/// Whether the cluster has this object, and the origin's file of that name is not known to be the same.
-pub(super) const fn is_not_uploaded(stat: &ObjectStat) -> bool {
-    !matches!(stat.state, None | Some(UploadState::Uploaded))
-}
+use quarry_checkpoint::{
+    File,
+    folder::REPLACED,
+    names::{PART_SUFFIX, is_marker, split},
+};
 
 /// Why the checkpoint of `marker` must not be loaded, if only the origin has that marker and the cluster has another
 /// object in the place of a file beside it. A [`Run`](crate::Run) calls such a checkpoint unavailable.
@@ -44,7 +36,7 @@ pub async fn find_replaced_part(objects: &Objects, marker: &str) -> Result<Optio
     for file in files {
         // The markers of single ranks are parts of one save too.
         let is_part = file.key.as_str().ends_with(PART_SUFFIX) || is_marker(file.key.as_str());
-        if is_part && is_not_uploaded(&file) {
+        if is_part && File::from(&file).is_not_uploaded() {
             let mark = objects.shards().stat(&file.key, limit.step()).await?.mark;
             if objects.origin().stat_fresh(&file.key, mark, limit.step()).await?.is_some() {
                 return Ok(Some(format!("{} {REPLACED}", file.key)));

@@ -1,9 +1,9 @@
-//! Orders the copies or deletes of one call: a marker is copied after its parts, and deleted before them. No I/O.
+//! Orders the copies or deletes of one call: a marker is copied after its parts, and deleted before them.
 //!
 //! The commands and the file system run these plans. They identify each file of a call by its index. Orbax's commit
 //! file counts as a marker here.
 
-use super::names::{COMMIT_FILE, is_marker, parts_prefix, split, step_of};
+use crate::names::{COMMIT_FILE, is_marker, parts_prefix, split, step_of};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Which files of a call are parts of which markers. It has no cycle.

@@ -3,15 +3,14 @@
 //! A checkpoint with upload mode never changes its mode in place. Its `.metadata` changes last, so a persist may be
 //! interrupted anywhere, and the next one continues. The checkpoint's *parts* are the files that its `.metadata` refers to.
 
-use super::{
-    folder::{Checkpoint, Folder, metadata_key},
-    marks::MILESTONE,
-    rewind::complete,
-    scanner::RunScanner,
-};
+use super::{rewind::complete, scanner::RunScanner};
 use crate::{
     boxed,
-    objects::{Objects, error::ObjectError, options::ObjectOptions, requests::shards::Query},
+    objects::{ObjectError, ObjectOptions, Objects, requests::shards::Query},
+};
+use quarry_checkpoint::{
+    folder::{Checkpoint, Folder, metadata_key},
+    marks::MILESTONE,
 };
 use quarry_wire::object::{ObjectKey, UploadMode, UploadState};
 use std::{collections::BTreeSet, time::Duration};

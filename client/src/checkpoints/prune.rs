@@ -5,30 +5,23 @@
 //! The *parts* are the files that a checkpoint's `.metadata` refers to. A *foreign* file belongs to another program or
 //! run. An object whose `state` is `None` is known only to the origin.
 
-use super::{
-    folder::{Checkpoint, Folder, metadata_key},
-    foreign::foreign_files,
-    names::{DELETING, METADATA, is_marker},
-    resume::rollback_warning,
-    retention::Retention,
-    scanner::RunScanner,
-};
+use super::{foreign::foreign_files, resume::rollback_warning, scanner::RunScanner};
 use crate::{
     boxed,
-    objects::{
-        Objects,
-        error::ObjectError,
-        options::ObjectOptions,
-        types::{Deletion, ObjectStat},
-    },
+    objects::{Deletion, ObjectError, ObjectOptions, Objects},
 };
 use futures::{StreamExt as _, stream};
+use quarry_checkpoint::{
+    File,
+    folder::{Checkpoint, Folder, metadata_key},
+    names::{DELETING, METADATA, is_marker},
+    retention::{NOT_OURS, Retention},
+};
 use quarry_proto::{rpc, v1};
 use quarry_wire::object::{ObjectKey, UploadMode, UploadState};
 use std::time::{Duration, SystemTime};
 
 const FOLDERS_AT_ONCE: usize = 4;
-pub(super) const NOT_OURS: &str = "it has no .metadata, and files that another program may have saved";
 
 /// The result of a prune, rewind or delete for one checkpoint.
 #[derive(Clone, Debug)]
@@ -185,7 +178,7 @@ impl<'a> Pruner<'a> {
         if self.has_open_puts(&checkpoint.key).await? {
             return Ok(self.spare("a put in its folder is open"));
         }
-        let may_delete = |it: &ObjectStat| it.state.is_some() || self.objects.options.include_origin_only;
+        let may_delete = |it: &File| it.state.is_some() || self.objects.options.include_origin_only;
         if let Some(foreign) = files.iter().find(|it| !may_delete(it)) {
             return Err(ObjectError::OnlyInOrigin { key: foreign.key.clone() });
         }
@@ -199,13 +192,13 @@ impl<'a> Pruner<'a> {
             return Ok(Pruning::Deleted);
         }
         let pending = |what: &str| Pruning::Postponed(format!("the cluster is still removing {what} from the origin"));
-        let (own, parts): (Vec<&ObjectStat>, Vec<&ObjectStat>) = files.iter().partition(|it| it.key == metadata);
+        let (own, parts): (Vec<&File>, Vec<&File>) = files.iter().partition(|it| it.key == metadata);
         let note = Box::pin(self.leave_note(folder)).await?;
         let is_gone = match own[..] {
             // The step may have been saved again since the scan. The delete therefore names the version,
             // which only a cluster that supports markers can check.
-            [marker] if marker.is_marker => {
-                let objects = self.objects.with_options(self.plain_options().if_unchanged(marker));
+            [&File { is_marker: true, version: Some(version), .. }] => {
+                let objects = self.objects.with_options(self.plain_options().if_version(version));
                 match objects.delete(&metadata).await {
                     Err(ObjectError::VersionMismatch { .. }) => return Ok(self.spare("it was just saved again")),
                     deletion => deletion? != Deletion::Pending,
@@ -230,7 +223,7 @@ impl<'a> Pruner<'a> {
     }
 
     /// Whether the delete of a folder with these files can finish only if the origin answers.
-    fn needs_origin(&self, files: &[ObjectStat]) -> bool {
+    fn needs_origin(&self, files: &[File]) -> bool {
         // The caller wants every file of the folder gone, and only the origin can list its own.
         if self.takes_foreign_files && self.objects.options.include_origin_only {
             return true;
@@ -239,14 +232,14 @@ impl<'a> Pruner<'a> {
     }
 
     /// Puts [`DELETING`] if only `.metadata` shows whose the files are, so that a later call can finish the delete.
-    async fn leave_note(&self, folder: &Folder) -> Result<Option<ObjectStat>, ObjectError> {
+    async fn leave_note(&self, folder: &Folder) -> Result<Option<File>, ObjectError> {
         if folder.has_only_leftovers() {
             return Ok(folder.note.clone());
         }
         self.delete_all(folder.note.iter().collect()).await?;
         let objects = self.objects.with_options(self.plain_options().upload(UploadMode::Never));
         // A full namespace must not prevent a delete. Without the note, an interrupted one leaves files, and says so.
-        Ok(objects.put(format!("{}/{DELETING}", folder.checkpoint.key), "").await.ok())
+        Ok(objects.put(format!("{}/{DELETING}", folder.checkpoint.key), "").await.ok().as_ref().map(File::from))
     }
 
     fn plain_options(&self) -> ObjectOptions {
@@ -269,7 +262,7 @@ impl<'a> Pruner<'a> {
     }
 
     /// Returns whether all deletes are done in the origin too.
-    pub(super) async fn delete_all(&self, files: Vec<&ObjectStat>) -> Result<bool, ObjectError> {
+    pub(super) async fn delete_all(&self, files: Vec<&File>) -> Result<bool, ObjectError> {
         let mut is_done = true;
         // The cluster's objects are deleted without `include_origin_only`. With it, the delete would also remove
         // another program's object that has the same key in the origin.

@@ -2,18 +2,17 @@
 //!
 //! Most methods delegate to a module beside this one.
 
-use super::{Checkpoint, Pruned, Removal, Resume, Retention, persist, prune, resume, rewind, scanner::RunScanner};
+use super::{
+    Checkpoint, PAUSE_MAX, Pruned, Removal, Resume, Retention, pause_after, persist, prune, resume, rewind,
+    scanner::RunScanner,
+};
 use crate::{
     error::CallError,
-    objects::{Objects, error::ObjectError},
+    objects::{ObjectError, Objects},
 };
 use quarry_wire::object::ObjectKey;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until, timeout_at};
-
-/// The pause between the polls of a wait is a quarter of the wait so far, within these bounds.
-const PAUSE_MIN: Duration = Duration::from_millis(20);
-const PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// The checkpoints in the folders `step-N`, `step_N`, `checkpoint-N` and `N` below one prefix. It keeps no state.
 ///
@@ -194,13 +193,4 @@ impl Run {
     pub async fn persist(&self, step: u64, timeout: Duration) -> Result<Checkpoint, ObjectError> {
         Box::pin(persist::persist(&self.objects, &self.prefix, step, timeout)).await
     }
-}
-
-pub(super) fn pause_after(waited: Duration) -> Duration {
-    (waited / 4).clamp(PAUSE_MIN, PAUSE_MAX)
-}
-
-/// The name of a run in messages.
-pub(super) fn url_of(objects: &Objects, prefix: &str) -> String {
-    format!("quarry://{}/{}", objects.info().name, prefix.trim_end_matches('/'))
 }

@@ -2,15 +2,15 @@
 //!
 //! This implements `Run::resume` and `Run::latest`.
 
-use super::{
+use super::scanner::RunScanner;
+use crate::{
+    boxed,
+    objects::{ObjectError, Objects},
+};
+use quarry_checkpoint::{
     folder::{Checkpoint, CheckpointState, metadata_key},
     layouts::{is_model_file, is_named_like_a_save},
     names::{is_marker, split},
-    scanner::RunScanner,
-};
-use crate::{
-    boxed,
-    objects::{Objects, error::ObjectError},
 };
 use quarry_wire::object::ObjectKey;
 
@@ -109,7 +109,7 @@ async fn search(objects: Objects, prefix: &str) -> Result<Resume, ObjectError> {
                 break;
             }
             CheckpointState::Incomplete => {}
-            CheckpointState::Broken | CheckpointState::Unavailable => found.passed_over.push(folder.checkpoint),
+            _ => found.passed_over.push(folder.checkpoint),
         }
     }
     if found.checkpoint.is_none() && found.other_layout.is_none() {

@@ -7,18 +7,21 @@
 //! it needs to load, and some may lie in the folder of another step.
 
 use super::{
-    durability::Durability,
-    folder::{Checkpoint, Folder},
-    names::STAGE_SUFFIX,
-    prune::{NOT_OURS, Pruned, Pruner, Pruning},
+    prune::{Pruned, Pruner, Pruning},
     scanner::RunScanner,
     url_of,
 };
 use crate::{
     boxed,
-    objects::{Objects, error::ObjectError},
+    objects::{ObjectError, Objects},
 };
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+use quarry_checkpoint::{
+    durability::loss_warning,
+    folder::{Checkpoint, Folder},
+    names::STAGE_SUFFIX,
+    retention::NOT_OURS,
+};
 use quarry_wire::object::ObjectKey;
 use std::collections::BTreeSet;
 
@@ -131,16 +134,6 @@ async fn check_readable(objects: &Objects, folder: &Folder) -> Result<(), Object
 async fn read_first_byte(objects: &Objects, key: &ObjectKey) -> Result<(), ObjectError> {
     let object = objects.open(key).await?.ok_or_else(|| ObjectError::NotFound { key: key.clone() })?;
     object.read(0..1).await.map(drop)
-}
-
-/// Returns a warning if the best checkpoint that stays is less durable than the run's best one now, for example because
-/// it is not in the origin.
-fn loss_warning(folders: &[Folder], is_deleted: impl Fn(&Folder) -> bool, url: &str) -> Option<String> {
-    match Durability::of_run(folders.iter().filter(|it| !is_deleted(it))) {
-        // No checkpoint stays. Deleting all steps of a run causes no warning.
-        Durability::Missing => None,
-        after => Durability::of_run(folders).warning(after, url),
-    }
 }
 
 /// Attaches a warning about the whole call to the first folder that is deleted.

@@ -4,20 +4,17 @@
 //!
 //! Keeps *The origin's checkpoint is one save*.
 
-use super::{
-    folder::{Checkpoint, metadata_key},
-    marks::is_save_id,
-    names::{METADATA, is_marker, is_written_by_save, split, step_of},
-    prune::Pruner,
-    rotation::UploadWait,
-    scanner::RunScanner,
-    url_of,
-};
+use super::{list, prune::Pruner, rotation::UploadWait, scanner::RunScanner, url_of};
 use crate::{
     boxed,
-    objects::{Objects, error::ObjectError, types::ObjectStat},
+    objects::{ObjectError, Objects},
 };
-use quarry_wire::object::UploadState;
+use quarry_checkpoint::{
+    File,
+    folder::{Checkpoint, metadata_key},
+    names::{METADATA, is_marker, split, step_of},
+    overwrite::{is_unknown_to_origin, replaced_files},
+};
 use std::{collections::BTreeSet, time::Duration};
 
 /// Deletes the shards and marks beside the new `marker` that neither it nor `kept` names. Returns a warning if it fails.
@@ -45,33 +42,21 @@ async fn remove(
 ) -> Result<(), ObjectError> {
     let (folder, METADATA) = split(marker) else { return Ok(()) };
     let cluster = objects.with_options((*objects.options).clone().cluster_only(true));
-    let earlier = list(&cluster, folder).await?;
-    let Some(own) = earlier.iter().find(|it| it.key.as_str() == marker) else { return Ok(()) };
+    let listed = list(&cluster, folder).await?;
+    let Some(own) = listed.iter().find(|it| it.key.as_str() == marker) else { return Ok(()) };
+    let earlier = Vec::from_iter(listed.iter().map(File::from));
 
-    let mut files = match timeout {
-        // No upload is due, so the origin keeps its marker. That cannot refer to a file that it never got.
-        Some(_) if objects.policy().origin.is_some() && is_local(own) => {
-            let mut files = earlier.clone();
-            files.retain(|it| is_marker(it.key.as_str()) || (is_local(it) && has_save_id(it, folder)));
-            files
-        }
-        Some(timeout) if objects.policy().origin.is_some() => {
+    let timeout = if objects.policy().origin.is_some() { timeout } else { None };
+    let files = if timeout.is_some() && File::from(own).is_local() {
+        // No upload is due, so the origin keeps its marker.
+        earlier.iter().filter(|it| is_marker(it.key.as_str()) || is_unknown_to_origin(it, folder)).cloned().collect()
+    } else {
+        if let Some(timeout) = timeout {
             UploadWait::new(objects, timeout, |_| {}).for_uploads(vec![own.clone()]).await?;
-            list(objects, folder).await?
         }
-        _ => list(objects, folder).await?,
+        list(objects, folder).await?.iter().map(File::from).collect()
     };
-    // The markers of single ranks may refer to any shard.
-    if files.iter().map(|it| it.key.as_str()).any(|key| key != marker && is_marker(key) && split(key).0 == folder) {
-        return Ok(());
-    }
-    // A file that has appeared during the wait belongs to the next save.
-    let versions: BTreeSet<_> = earlier.iter().map(|it| (&it.key, it.version)).collect();
-    files.retain(|it| {
-        let name = &it.key.as_str()[folder.len()..];
-        let is_old = it.state.is_none() || versions.contains(&(&it.key, it.version));
-        is_old && is_written_by_save(name) && !name.contains(METADATA) && !kept.contains(it.key.as_str())
-    });
+    let mut files = replaced_files(marker, &earlier, files, kept);
     if files.is_empty() {
         return Ok(());
     }
@@ -83,7 +68,7 @@ async fn remove(
         // Unlike a listing of the origin, a stat has the version of a file that Quarry wrote.
         let unknown: Vec<_> = files.extract_if(.., |it| it.state.is_none()).map(|it| it.key).collect();
         for stat in objects.stat_many(unknown).await {
-            files.extend(stat?.filter(|it| it.state.is_none() && it.version.is_some()));
+            files.extend(stat?.filter(|it| it.state.is_none() && it.version.is_some()).as_ref().map(File::from));
         }
     }
     // If the marker was replaced again, the origin may still have the one before it.
@@ -117,28 +102,4 @@ async fn parts_in_use(
         }
     }
     Ok(Some(parts))
-}
-
-/// Whether no upload of the object was ever due.
-const fn is_local(stat: &ObjectStat) -> bool {
-    matches!(stat.state, Some(UploadState::Manual | UploadState::Never))
-}
-
-/// Whether its name is unique to one save. The delete of any other may also remove an earlier version from the origin.
-fn has_save_id(stat: &ObjectStat, folder: &str) -> bool {
-    stat.key.as_str()[folder.len()..].split(['.', '/']).any(is_save_id)
-}
-
-#[boxed]
-async fn list(objects: &Objects, folder: &str) -> Result<Vec<ObjectStat>, ObjectError> {
-    let mut files = Vec::new();
-    let mut after = None;
-    loop {
-        let page = objects.list(folder, after.as_ref(), usize::MAX).await?;
-        files.extend(page.entries);
-        after = page.after;
-        if after.is_none() {
-            return Ok(files);
-        }
-    }
 }

@@ -6,19 +6,18 @@
 //! An upload is *due* while it is pending, running or to be retried. A wait covers the versions of one listing, so later
 //! puts cannot prolong it. Steps with a `.metadata` have the more exact rule of `successors`.
 
-use super::{
-    names::{is_written_by_save, split, step_folder_of},
-    pause_after,
-    successors::{await_successors, removed_steps},
-};
+use super::{pause_after, successors::await_successors};
 use crate::{
     boxed,
     objects::{
-        Objects,
-        error::ObjectError,
+        ObjectError, Objects,
         requests::shards::Query,
         types::{ObjectStat, Record},
     },
+};
+use quarry_checkpoint::{
+    keys::{are_in_steps, parents, without_folders},
+    names::step_folder_of,
 };
 use quarry_wire::{
     ids::ShardId,
@@ -260,40 +259,4 @@ impl Survey {
 
 const fn may_arrive(stat: &ObjectStat) -> bool {
     matches!(stat.state, Some(UploadState::Pending | UploadState::Uploading))
-}
-
-/// Whether all `files` lie in steps that `keys` remove together with their markers, or are the rest of such a step.
-fn are_in_steps(files: &BTreeSet<&str>, keys: &[String]) -> bool {
-    let steps = removed_steps(keys);
-    let is_leftover = |file: &str| step_folder_of(file).is_some_and(|step| is_written_by_save(&file[step.len() + 1..]));
-    files.iter().all(|file| is_leftover(file) || folders_above(file).any(|folder| steps.contains(folder)))
-}
-
-/// fsspec names the folders that it removes as well as their files.
-fn without_folders(paths: &[String]) -> BTreeSet<&str> {
-    let folders: BTreeSet<&str> = paths.iter().flat_map(|path| folders_above(path)).collect();
-    paths.iter().map(String::as_str).filter(|path| !path.is_empty() && !folders.contains(path)).collect()
-}
-
-fn folders_above(path: &str) -> impl Iterator<Item = &str> {
-    path.match_indices('/').map(|(slash, _)| &path[..slash])
-}
-
-/// The outermost of the folders that directly contain one of `paths`.
-fn parents(paths: &[String]) -> Vec<&str> {
-    let mut parents: Vec<&str> = paths.iter().map(|path| split(path.trim_end_matches('/')).0).collect();
-    parents.sort_unstable();
-    parents.dedup_by(|inner, outer| inner.starts_with(*outer));
-    parents
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn each_parent_is_listed_once() {
-        assert_eq!(parents(&["a/1/", "a/1/x", "a/2", "ab/c/d"].map(String::from)), ["a/", "ab/c/"]);
-        assert_eq!(parents(&["a/1", "b"].map(String::from)), [""]);
-    }
 }

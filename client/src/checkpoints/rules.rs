@@ -16,20 +16,20 @@
 //! A rule that lets a call go on returns warnings, which the caller must show.
 
 pub use super::{
-    moves::{Clash, ObjectLocation, SecuredCopy, check_overlap, check_targets, secure_copy},
-    run::{
-        contents::with_files_renamed,
-        marks::{BEST_STEP, MILESTONE, is_mark, missing_marks},
-        names::{
-            COMMIT_FILE, METADATA, PART_SUFFIX, SAVED_MS, is_marker_by_name, is_pointer, parts_prefix, save_time,
-            with_save_time,
-        },
-        parts::{FoundPart, PartFault, RequiredPart, marker_ttl},
-        plan::{MarkerPlan, PathIndex},
-        replaced::find_replaced_part,
-        rotation::{REMOVAL_TIMEOUT, UploadWait},
-        successors::await_successors,
-        unused::remove_unused_files,
-        watch::RunWatch,
+    replaced::find_replaced_part,
+    rotation::{REMOVAL_TIMEOUT, UploadWait},
+    successors::await_successors,
+    unused::remove_unused_files,
+    watch::RunWatch,
+};
+pub use crate::objects::moves::{Clash, ObjectLocation, SecuredCopy, check_overlap, check_targets, secure_copy};
+pub use quarry_checkpoint::{
+    contents::with_files_renamed,
+    marks::{BEST_STEP, MILESTONE, is_mark, missing_marks},
+    names::{
+        COMMIT_FILE, METADATA, PART_SUFFIX, SAVED_MS, is_marker_by_name, is_pointer, parts_prefix, save_time,
+        with_save_time,
     },
+    parts::{FoundPart, PartFault, RequiredPart, marker_ttl},
+    plan::{MarkerPlan, PathIndex},
 };

@@ -1,26 +1,30 @@
-//! Chooses the checkpoints that a prune keeps. No I/O.
+//! Chooses the checkpoints that a prune keeps.
 //!
-//! `prune` passes all folders of a run. They are ranked twice, by step and by the time of their save, because the two
+//! A prune passes all folders of a run. They are ranked twice, by step and by the time of their save, because the two
 //! orders differ after a trainer has gone back to an earlier step. A folder stays if either order needs it.
 
-use super::{
+use crate::{
+    File,
     folder::{CheckpointState, Folder},
-    prune::NOT_OURS,
 };
-use crate::objects::types::ObjectStat;
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::{Duration, SystemTime},
 };
 
-/// The rules of a [prune](super::Run::prune).
+/// Why a folder stays that is neither a checkpoint nor provably a leftover.
+pub const NOT_OURS: &str = "it has no .metadata, and files that another program may have saved";
+
+/// The rules of a prune.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[must_use]
 pub struct Retention {
-    pub(super) count: usize,
+    #[doc(hidden)]
+    pub count: usize,
     every: Option<u64>,
     grace: Duration,
-    pub(super) dry_run: bool,
+    #[doc(hidden)]
+    pub dry_run: bool,
 }
 
 impl Retention {
@@ -57,13 +61,13 @@ impl Retention {
     }
 
     /// Returns the reason to keep each of `folders`, which ascend by step, or `None` if it is to be deleted.
-    pub(super) fn reasons(self, folders: &[Folder], now: SystemTime) -> Vec<Option<&'static str>> {
+    #[doc(hidden)]
+    pub fn reasons(self, folders: &[Folder], now: SystemTime) -> Vec<Option<&'static str>> {
         let by_step = Newest::of(folders, self.count, |it| Place { saved: None, step: it.checkpoint.step });
         let by_time = Newest::of(folders, self.count, Folder::place_in_time);
         let highest = folders.iter().filter(|it| it.is_complete()).map(|it| it.checkpoint.step).max();
-        let is_quiet = |stat: &ObjectStat| {
-            stat.modified.is_some_and(|at| now.duration_since(at).unwrap_or_default() >= self.grace)
-        };
+        let is_quiet =
+            |stat: &File| stat.modified.is_some_and(|at| now.duration_since(at).unwrap_or_default() >= self.grace);
         let reason = |folder: &Folder| match folder.checkpoint.state {
             CheckpointState::Complete if by_step.has(folder) => Some("it is among the newest"),
             CheckpointState::Complete if by_time.has(folder) => Some("it was saved after a later step"),
@@ -99,14 +103,14 @@ impl Retention {
 
 /// The position of a checkpoint in one order, from old to new.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Place {
+pub struct Place {
     /// The time of the save, which is compared first. The order by step leaves it out.
     saved: Option<SystemTime>,
     step: u64,
 }
 
 impl Folder {
-    pub(super) const fn place_in_time(&self) -> Place {
+    pub const fn place_in_time(&self) -> Place {
         Place { saved: self.saved, step: self.checkpoint.step }
     }
 }
@@ -171,8 +175,7 @@ fn keep_dependencies(folders: &[Folder], reasons: &mut [Option<&'static str>]) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Checkpoint, objects::run::folder::Part};
-    use quarry_proto::v1;
+    use crate::folder::{Checkpoint, Part};
     use quarry_wire::object::ObjectKey;
 
     const DAY: Duration = Duration::from_secs(86_400);
@@ -189,7 +192,7 @@ mod tests {
                 _ => CheckpointState::Complete,
             };
             let (key, in_origin, detail) = (step.to_string(), matches!(kind, 'o' | 'u'), String::new());
-            let mut file = ObjectStat::of_origin(ObjectKey::new("a").unwrap(), v1::OriginObject::default());
+            let mut file = File::listed(ObjectKey::new("a").unwrap());
             file.modified = Some(SystemTime::UNIX_EPOCH + DAY * u32::from(letter != kind));
             let checkpoint = Checkpoint { step, key, state, in_cluster: true, in_origin, bytes: 0, detail };
             Folder {

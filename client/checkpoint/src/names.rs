@@ -1,9 +1,9 @@
-//! The names in a run: those of its steps, and those that only a save of Quarry or PyTorch leaves. No I/O.
+//! The names in a run: those of its steps, and those that only a save of Quarry or PyTorch leaves.
 //!
 //! A checkpoint's *parts* are its data files. PyTorch writes a *marker* after them: `.metadata`, or one for each rank
 //! (process). This module recognises markers by name, whether or not they were put with a list of objects.
 
-use super::marks::{is_mark, is_save_id};
+use crate::marks::{is_mark, is_save_id};
 use quarry_wire::{object::Metadata, units::millis};
 use std::{
     collections::BTreeSet,
@@ -13,11 +13,13 @@ use std::{
 /// The object that makes its folder a checkpoint.
 pub const METADATA: &str = ".metadata";
 /// An empty object that records the delete of its folder, for the time after `.metadata` is gone.
-pub(super) const DELETING: &str = ".deleting";
+pub const DELETING: &str = ".deleting";
 /// The end of the folder in which a persist of release 0.4.0 kept a copy. After an interruption, it may be the only one.
-pub(super) const STAGE_SUFFIX: &str = ".persisting";
+pub const STAGE_SUFFIX: &str = ".persisting";
 /// The end of the name of a data file of PyTorch.
 pub const PART_SUFFIX: &str = ".distcp";
+/// The end of the empty file by which a save announces the delete of a leftover.
+pub(crate) const NOTICE_SUFFIX: &str = ".removed";
 /// The file by which Orbax declares its folder complete. It is deleted before the rest of that folder.
 pub const COMMIT_FILE: &str = "commit_success.txt";
 
@@ -25,19 +27,38 @@ pub const COMMIT_FILE: &str = "commit_success.txt";
 pub const SAVED_MS: &str = "saved_ms";
 
 /// The step of a folder with one of the usual names.
-pub(super) fn step_of(name: &str) -> Option<u64> {
+pub fn step_of(name: &str) -> Option<u64> {
     let name = name.strip_suffix(STAGE_SUFFIX).unwrap_or(name);
     let digits = ["step-", "step_", "checkpoint-", ""].iter().find_map(|start| name.strip_prefix(start))?;
     if digits.starts_with('+') { None } else { digits.parse().ok() }
 }
 
 /// Splits a path after its last slash.
-pub(super) fn split(path: &str) -> (&str, &str) {
+pub fn split(path: &str) -> (&str, &str) {
     path.split_at(path.rfind('/').map_or(0, |slash| slash + 1))
 }
 
+/// The path that leads from `folder` to `key`. A folder is empty or ends with a slash.
+pub fn relative(mut folder: &str, key: &str) -> String {
+    let mut ups = 0;
+    loop {
+        if let Some(rest) = key.strip_prefix(folder) {
+            return "../".repeat(ups) + rest;
+        }
+        (folder, ups) = (split(&folder[..folder.len() - 1]).0, ups + 1);
+    }
+}
+
+/// The reverse of [`relative`]; `None` if the path leads above the top.
+pub fn resolve(mut folder: &str, mut relative: &str) -> Option<String> {
+    while let Some(rest) = relative.strip_prefix("../") {
+        (folder, relative) = (split(folder.strip_suffix('/')?).0, rest);
+    }
+    Some(format!("{folder}{relative}"))
+}
+
 /// The innermost folder above `key` that is named like a step, without a slash at its end.
-pub(super) fn step_folder_of(key: &str) -> Option<&str> {
+pub fn step_folder_of(key: &str) -> Option<&str> {
     key.rmatch_indices('/').map(|(slash, _)| &key[..slash]).find(|folder| step_of(split(folder).1).is_some())
 }
 
@@ -59,7 +80,7 @@ pub fn parts_prefix(path: &str) -> Option<String> {
 }
 
 /// Whether `prefixes` has the [`parts_prefix`] of the marker of a part's folder or rank.
-pub(super) fn is_covered(part: &str, prefixes: &BTreeSet<String>) -> bool {
+pub fn is_covered(part: &str, prefixes: &BTreeSet<String>) -> bool {
     prefixes.contains(split(part).0) || part.rfind('_').is_some_and(|at| prefixes.contains(&part[..=at]))
 }
 
@@ -69,7 +90,7 @@ pub fn is_pointer(path: &str) -> bool {
     ["latest", "latest_checkpointed_iteration.txt", COMMIT_FILE].contains(&split(path).1)
 }
 
-pub(crate) fn is_marker(path: &str) -> bool {
+pub fn is_marker(path: &str) -> bool {
     parts_prefix(path).is_some()
 }
 
@@ -103,7 +124,7 @@ pub fn with_save_time(metadata: Metadata, saved: SystemTime) -> Metadata {
 }
 
 /// Whether PyTorch or Quarry's Python package writes a file of this relative name before `.metadata`.
-pub(super) fn is_written_by_save(name: &str) -> bool {
+pub fn is_written_by_save(name: &str) -> bool {
     match name.split_once('/') {
         Some((folder, _)) => is_save_id(folder),
         None if is_mark(name) || is_notice(name) => true,
@@ -113,11 +134,11 @@ pub(super) fn is_written_by_save(name: &str) -> bool {
 
 /// Whether `name` is that of the empty file by which a save announces the delete of a leftover.
 fn is_notice(name: &str) -> bool {
-    name.strip_suffix(".removed").and_then(|part| part.rsplit('.').next()).is_some_and(is_save_id)
+    name.strip_suffix(NOTICE_SUFFIX).and_then(|part| part.rsplit('.').next()).is_some_and(is_save_id)
 }
 
-/// Whether `prefix` is the result of [`Run::key`](super::Run::key), and `key` lies in the folder of another step.
-pub(crate) fn is_of_other_step(prefix: &[u8], key: &str) -> bool {
+/// Whether `prefix` is the result of `Run::key`, and `key` lies in the folder of another step.
+pub fn is_of_other_step(prefix: &[u8], key: &str) -> bool {
     let Ok(prefix) = str::from_utf8(prefix) else { return false };
     let name = prefix.rsplit_once('/').map_or(prefix, |(_, name)| name);
     let rest = key.strip_prefix(prefix).and_then(|rest| rest.split_once('/')).map(|(rest, _)| rest);
@@ -161,5 +182,12 @@ mod tests {
         ] {
             assert!(!is_of_other_step(prefix.as_bytes(), key), "{prefix} {key}");
         }
+    }
+
+    #[test]
+    fn a_part_keeps_its_place_in_relation_to_its_marker() {
+        assert_eq!([relative("run/2/", "run/2/a"), relative("run/2/", "run/20/a")], ["a", "../20/a"]);
+        assert_eq!(resolve("copy/", "../20/a").unwrap(), "20/a");
+        assert_eq!(resolve("copy/", &relative("run/2/", "a")), None);
     }
 }

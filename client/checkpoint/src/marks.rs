@@ -1,4 +1,4 @@
-//! The marks by which a checkpoint tells a prune what to keep: itself as a milestone, and the best model. No I/O.
+//! The marks by which a checkpoint tells a prune what to keep: itself as a milestone, and the best model.
 //!
 //! A mark is stated in the user metadata of `.metadata`, which a copy to a disk loses. An empty file beside it therefore
 //! repeats the mark in its name: `.milestone` or `.best-step-N`, which a save prefixes with its `save-ID`. Either form
@@ -10,16 +10,16 @@ use quarry_wire::object::Metadata;
 pub const MILESTONE: &str = "milestone";
 /// In the user metadata of `.metadata`: the step of the best model so far, which a trainer that resumes needs too.
 pub const BEST_STEP: &str = "best_step";
-const BEST_STEP_PREFIX: &str = "best-step-";
+pub(crate) const BEST_STEP_PREFIX: &str = "best-step-";
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
-pub(super) struct Marks {
-    pub(super) is_milestone: bool,
-    pub(super) best_step: Option<u64>,
+pub struct Marks {
+    pub is_milestone: bool,
+    pub best_step: Option<u64>,
 }
 
 impl Marks {
-    pub(super) fn of_metadata(metadata: &Metadata) -> Self {
+    pub fn of_metadata(metadata: &Metadata) -> Self {
         Self {
             is_milestone: metadata.get(MILESTONE) == Some("true"),
             best_step: metadata.get(BEST_STEP).and_then(|text| text.parse().ok()),
@@ -27,7 +27,7 @@ impl Marks {
     }
 
     /// `names` are the paths within the checkpoint's folder.
-    pub(super) fn of_files<'a>(names: impl IntoIterator<Item = &'a str>) -> Self {
+    pub fn of_files<'a>(names: impl IntoIterator<Item = &'a str>) -> Self {
         let mut marks = Self::default();
         for (owner, mark) in names.into_iter().filter_map(|name| name.split_once('.')) {
             if owner.is_empty() || is_save_id(owner) {
@@ -41,7 +41,7 @@ impl Marks {
 }
 
 /// Whether `name` is the `save-ID` that tells the saves of Quarry's Python package apart.
-pub(super) fn is_save_id(name: &str) -> bool {
+pub fn is_save_id(name: &str) -> bool {
     name.strip_prefix("save-").is_some_and(|id| id.len() == 16 && id.bytes().all(|it| it.is_ascii_hexdigit()))
 }
 

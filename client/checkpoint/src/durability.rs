@@ -1,18 +1,18 @@
-//! Ranks checkpoints by what they survive, and says when a change has weakened a run. No I/O.
+//! Ranks checkpoints by what they survive, and says when a change has weakened a run.
 //!
 //! Deletes and copies use the rank for their warnings. A *marker* here is a checkpoint's `.metadata`, or that of one
 //! rank or subfolder in another layout. It is written after the checkpoint's other files, its *parts*.
 
-use super::{
+use crate::{
+    File,
     folder::{CheckpointState, Folder},
     names::{is_marker, step_folder_of},
 };
-use crate::objects::types::ObjectStat;
 use quarry_wire::object::UploadState;
 
 /// What a checkpoint survives, from the least to the most. A run has the durability of its best checkpoint.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) enum Durability {
+pub enum Durability {
     /// It does not load.
     Missing,
     /// A TTL will end it.
@@ -25,23 +25,23 @@ pub(super) enum Durability {
 }
 
 impl Durability {
-    pub(super) fn of_run<'a>(folders: impl IntoIterator<Item = &'a Folder>) -> Self {
+    pub fn of_run<'a>(folders: impl IntoIterator<Item = &'a Folder>) -> Self {
         folders.into_iter().map(Folder::durability).max().unwrap_or(Self::Missing)
     }
 
-    fn of_marker(marker: &ObjectStat) -> Self {
+    fn of_marker(marker: &File) -> Self {
         match marker.state {
             // An object without a state is known only to the origin.
             None | Some(UploadState::Uploaded) => Self::InOrigin,
             _ if !marker.cached => Self::Missing,
             Some(UploadState::Pending | UploadState::Uploading) => Self::Uploading,
-            _ if marker.hold_left.is_some() => Self::Expiring,
+            _ if marker.is_held => Self::Expiring,
             _ => Self::InCluster,
         }
     }
 
     /// The warning for a change that has taken the run `url` from this durability to `after`.
-    pub(super) fn warning(self, after: Self, url: &str) -> Option<String> {
+    pub fn warning(self, after: Self, url: &str) -> Option<String> {
         let lasted = self >= Self::InCluster;
         let was_in_origin = self == Self::InOrigin;
         let loss = match after {
@@ -56,7 +56,7 @@ impl Durability {
 }
 
 impl Folder {
-    pub(super) fn durability(&self) -> Durability {
+    pub fn durability(&self) -> Durability {
         let of_markers = self.markers().map(Durability::of_marker).min().unwrap_or(Durability::Missing);
         match self.checkpoint.state {
             _ if self.has_broken_marker || self.is_archived || self.has_replaced_part => Durability::Missing,
@@ -72,17 +72,27 @@ impl Folder {
     }
 
     /// Whether the origin has refused the upload of a checkpoint that loads, or has another marker in its place.
-    pub(super) fn has_failed_upload(&self) -> bool {
-        let is_refused = |it: &ObjectStat| matches!(it.state, Some(UploadState::Failed | UploadState::Conflict));
+    pub fn has_failed_upload(&self) -> bool {
+        let is_refused = |it: &File| matches!(it.state, Some(UploadState::Failed | UploadState::Conflict));
         self.durability() != Durability::Missing && self.markers().any(is_refused)
     }
 
     /// The markers of this step, without those of a run that lies within its folder.
-    pub(super) fn markers(&self) -> impl Iterator<Item = &ObjectStat> {
+    pub fn markers(&self) -> impl Iterator<Item = &File> {
         self.files.iter().filter(|file| {
             let key = file.key.as_str();
             is_marker(key) && step_folder_of(key) == Some(&self.checkpoint.key)
         })
+    }
+}
+
+/// Returns a warning if the best checkpoint that stays is less durable than the run's best one now, for example because
+/// it is not in the origin.
+pub fn loss_warning(folders: &[Folder], is_deleted: impl Fn(&Folder) -> bool, url: &str) -> Option<String> {
+    match Durability::of_run(folders.iter().filter(|it| !is_deleted(it))) {
+        // No checkpoint stays. Deleting all steps of a run causes no warning.
+        Durability::Missing => None,
+        after => Durability::of_run(folders).warning(after, url),
     }
 }
 

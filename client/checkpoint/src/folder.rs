@@ -1,18 +1,17 @@
-//! Judges whether the folder of a checkpoint loads, and from where. No I/O.
+//! Judges whether the folder of a checkpoint loads, and from where.
 //!
-//! `scanner` collects the facts. Resuming and pruning rely on the verdict.
+//! The client's scanner collects the facts. Resuming and pruning rely on the verdict.
 //!
 //! A save writes its files, the *parts*, and then `.metadata`, which refers to them. A folder in *another layout* has a
 //! finished save but no `.metadata` at its top. A *leftover* is a file of a failed save or an interrupted delete.
 
-use super::{
+use crate::{
+    File, Record,
     layouts::finished_save,
     marks::Marks,
     names::{DELETING, METADATA, STAGE_SUFFIX, is_written_by_save, save_time, step_of},
     parts::RequiredPart,
-    replaced::{REPLACED, is_not_uploaded},
 };
-use crate::objects::types::{ObjectStat, Record};
 use quarry_wire::{
     object::{ObjectKey, UploadState},
     version::Version,
@@ -20,6 +19,10 @@ use quarry_wire::{
 use std::{collections::BTreeMap, time::SystemTime};
 
 const ARCHIVED: &str = "is archived in the origin; restore it there";
+/// The words that follow the name of a part in a message, if only the origin has its marker and the cluster has another
+/// object in its place.
+pub const REPLACED: &str = "was replaced in the cluster, and may belong to another save; see \"Replaced files\" in \
+    docs/reference/runs.md";
 
 /// The folder of one step.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -42,7 +45,7 @@ pub struct Checkpoint {
 }
 
 impl Checkpoint {
-    /// The step of the folder with this path, if its name is one that a [`Run`](super::Run) takes for a checkpoint.
+    /// The step of the folder with this path, if its name is one that a run takes for a checkpoint.
     #[must_use]
     pub fn step_of(folder: &str) -> Option<u64> {
         step_of(folder.trim_end_matches('/').rsplit('/').next()?)
@@ -79,77 +82,77 @@ impl CheckpointState {
 
 /// An object that a checkpoint needs.
 #[derive(Clone, Debug)]
-pub(super) struct Part {
-    pub(super) key: ObjectKey,
+pub struct Part {
+    pub key: ObjectKey,
     /// Its version, if a marker names it.
-    pub(super) version: Option<Version>,
+    pub version: Option<Version>,
     /// The end of the last item that `.metadata` locates in it.
-    pub(super) length_min: u64,
+    pub length_min: u64,
 }
 
 impl Part {
-    pub(super) const fn any(key: ObjectKey) -> Self {
+    pub const fn any(key: ObjectKey) -> Self {
         Self { key, version: None, length_min: 0 }
     }
 }
 
 /// What the shards and the origin have of a folder and its parts.
 #[derive(Default)]
-pub(super) struct Facts {
+pub struct Facts {
     /// `None` for a key that its shard does not know.
-    pub(super) records: BTreeMap<ObjectKey, Option<Record>>,
+    pub records: BTreeMap<ObjectKey, Option<Record>>,
     /// `None` if the origin is down or was not asked.
-    pub(super) origin: Option<BTreeMap<ObjectKey, ObjectStat>>,
+    pub origin: Option<BTreeMap<ObjectKey, File>>,
     /// Whether the origin has objects in the folder that Quarry cannot read.
-    pub(super) has_left_out: bool,
+    pub has_left_out: bool,
     /// Whether the bytes of `.metadata` end too early.
-    pub(super) is_truncated: bool,
+    pub is_truncated: bool,
 }
 
 /// A checkpoint, and what a prune needs to know of it.
 #[derive(Clone, Debug)]
-pub(super) struct Folder {
-    pub(super) checkpoint: Checkpoint,
+pub struct Folder {
+    pub checkpoint: Checkpoint,
     /// The objects in the folder, without `note`.
-    pub(super) files: Vec<ObjectStat>,
+    pub files: Vec<File>,
     /// The empty object [`DELETING`], which records that a delete of the folder has begun.
-    pub(super) note: Option<ObjectStat>,
+    pub note: Option<File>,
     /// Its parts, in this folder or in others.
-    pub(super) parts: Vec<Part>,
+    pub parts: Vec<Part>,
     /// When its `.metadata` was first put.
-    pub(super) saved: Option<SystemTime>,
+    pub saved: Option<SystemTime>,
     /// The step that it marks as the best.
-    pub(super) best_step: Option<u64>,
+    pub best_step: Option<u64>,
     /// A key of the folder under which the origin has another program's object.
-    pub(super) taken_in_origin: Option<ObjectKey>,
+    pub taken_in_origin: Option<ObjectKey>,
     /// A file that shows a finished save, if the folder has no `.metadata`.
-    pub(super) other_layout: Option<ObjectKey>,
+    pub other_layout: Option<ObjectKey>,
     /// Whether a marker of that other layout lacks a part.
-    pub(super) has_broken_marker: bool,
+    pub has_broken_marker: bool,
     /// Whether the upload of its `.metadata` is due.
-    pub(super) is_uploading: bool,
+    pub is_uploading: bool,
     /// Whether it needs an object that is never uploaded.
-    pub(super) is_cluster_only: bool,
+    pub is_cluster_only: bool,
     /// Whether a hold will end it, unless it is uploaded before.
-    pub(super) is_held: bool,
+    pub is_held: bool,
     /// Whether it needs an object that is only in an archive of the origin.
-    pub(super) is_archived: bool,
+    pub is_archived: bool,
     /// Whether only the origin has its `.metadata`, and the cluster has another object in the place of a part.
-    pub(super) has_replaced_part: bool,
-    pub(super) is_milestone: bool,
+    pub has_replaced_part: bool,
+    pub is_milestone: bool,
     /// Whether its `.metadata` names the parts. Otherwise half a copy would look complete.
-    pub(super) is_verified: bool,
+    pub is_verified: bool,
     /// Whether it is a checkpoint, or provably the rest of a save or of a delete.
-    pub(super) is_ours: bool,
+    pub is_ours: bool,
 }
 
 impl Folder {
-    pub(super) fn is_complete(&self) -> bool {
+    pub fn is_complete(&self) -> bool {
         self.checkpoint.state == CheckpointState::Complete
     }
 
     /// The folders beside this one that hold its parts, with repeats.
-    pub(super) fn other_part_folders(&self) -> impl Iterator<Item = &str> {
+    pub fn other_part_folders(&self) -> impl Iterator<Item = &str> {
         let own = self.checkpoint.key.as_str();
         let run = &own[..own.rfind('/').map_or(0, |slash| slash + 1)];
         let folders = self.parts.iter().filter_map(move |part| {
@@ -161,9 +164,9 @@ impl Folder {
 
     /// Whether a later prune would recognise every file as a leftover once `.metadata` is gone: by its name, because it
     /// is no newer than the `note`, or because the folder is the temporary copy of a persist.
-    pub(super) fn has_only_leftovers(&self) -> bool {
+    pub fn has_only_leftovers(&self) -> bool {
         let noted = self.note.as_ref().and_then(|note| note.modified);
-        let is_leftover = |file: &ObjectStat| {
+        let is_leftover = |file: &File| {
             let name = &file.key.as_str()[self.checkpoint.key.len() + 1..];
             name == METADATA || is_written_by_save(name) || file.modified.is_some_and(|at| Some(at) <= noted)
         };
@@ -179,35 +182,35 @@ struct Places {
     fault: Option<(CheckpointState, &'static str)>,
 }
 
-pub(super) fn metadata_key(folder: &str) -> Result<ObjectKey, quarry_wire::object::ObjectKeyError> {
+pub fn metadata_key(folder: &str) -> Result<ObjectKey, quarry_wire::object::ObjectKeyError> {
     ObjectKey::new(format!("{folder}/{METADATA}"))
 }
 
 /// When the checkpoint with this `.metadata` was saved.
-pub(super) fn saved(metadata: &ObjectStat) -> Option<SystemTime> {
+pub fn saved(metadata: &File) -> Option<SystemTime> {
     save_time(&metadata.metadata).or(metadata.modified)
 }
 
-fn find_other_layout(start: &str, files: &[ObjectStat]) -> Option<ObjectKey> {
+fn find_other_layout(start: &str, files: &[File]) -> Option<ObjectKey> {
     let names: Vec<&str> = files.iter().map(|file| &file.key.as_str()[start.len()..]).collect();
     ObjectKey::for_reading(format!("{start}{}", finished_save(&names)?)).ok()
 }
 
 impl Facts {
     /// The object that a read of `key` finds.
-    fn visible(&self, key: &ObjectKey) -> Option<&ObjectStat> {
+    fn visible(&self, key: &ObjectKey) -> Option<&File> {
         match self.records.get(key)? {
             Some(Record::Object(stat)) => Some(stat),
-            Some(Record::Tombstone { .. }) => None,
+            Some(Record::Tombstone) => None,
             None => self.origin.as_ref()?.get(key),
         }
     }
 
-    pub(super) fn is_readable(&self, key: &ObjectKey) -> bool {
+    pub fn is_readable(&self, key: &ObjectKey) -> bool {
         self.locate(&Part::any(key.clone())).fault.is_none()
     }
 
-    pub(super) fn is_broken(&self, part: &Part) -> bool {
+    pub fn is_broken(&self, part: &Part) -> bool {
         matches!(self.locate(part).fault, Some((CheckpointState::Broken, _)))
     }
 
@@ -218,7 +221,7 @@ impl Facts {
     /// Whether only the origin has `marker`, and the cluster has another object in the place of its `part`.
     fn is_replaced(&self, marker: &ObjectKey, part: &Part) -> bool {
         self.visible(marker).is_some_and(|stat| stat.state.is_none())
-            && self.visible(&part.key).is_some_and(is_not_uploaded)
+            && self.visible(&part.key).is_some_and(File::is_not_uploaded)
             && self.origin.as_ref().is_some_and(|origin| origin.contains_key(&part.key))
     }
 
@@ -237,13 +240,13 @@ impl Facts {
         let listed = self.origin.as_ref().map(|origin| origin.get(key));
         let stat = match (self.records.get(key).and_then(Option::as_ref), listed) {
             (Some(Record::Object(stat)), _) => stat,
-            (Some(Record::Tombstone { .. }), _) | (None, Some(None)) => return nowhere(Broken, "is missing"),
+            (Some(Record::Tombstone), _) | (None, Some(None)) => return nowhere(Broken, "is missing"),
             (None, Some(Some(found))) if found.is_archived => return nowhere(Unavailable, ARCHIVED),
             (None, Some(Some(_))) => return Places { in_cluster: false, in_origin: true, fault: None },
             (None, None) => return nowhere(Unavailable, "is not in the cluster"),
         };
         let is_uploaded = stat.state == Some(UploadState::Uploaded);
-        let in_cluster = stat.cached && stat.lost_page.is_none();
+        let in_cluster = stat.cached && !stat.has_lost_page;
         let in_origin = is_uploaded && listed.is_none_or(|found| found.is_some_and(|it| it.length == stat.length));
         let fault = match (in_cluster, in_origin) {
             (true, _) => None,
@@ -258,11 +261,11 @@ impl Facts {
     }
 
     /// Judges the folder `key`. Without `parts`, all its objects count.
-    pub(super) fn judge(&self, step: u64, key: String, metadata: &ObjectKey, mut parts: Vec<Part>) -> Folder {
+    pub fn judge(&self, step: u64, key: String, metadata: &ObjectKey, mut parts: Vec<Part>) -> Folder {
         use CheckpointState::{Broken, Complete, Incomplete, Unavailable};
         let start = format!("{key}/");
         let is_inside = |key: &&ObjectKey| key.as_str().starts_with(&start);
-        let mut files: Vec<ObjectStat> =
+        let mut files: Vec<File> =
             self.records.keys().filter(is_inside).filter_map(|key| self.visible(key)).cloned().collect();
         let note = files.extract_if(.., |it| it.key.as_str().strip_prefix(&start) == Some(DELETING)).next();
         let is_verified = !parts.is_empty();
@@ -287,7 +290,7 @@ impl Facts {
             };
             if let Some(stat) = self.visible(&part.key) {
                 is_cluster_only |= stat.state == Some(UploadState::Never);
-                is_held |= stat.hold_left.is_some() && !places.in_origin;
+                is_held |= stat.is_held && !places.in_origin;
             }
             is_archived |= !places.in_cluster && self.is_archived(&part.key);
             in_cluster &= places.in_cluster;
@@ -326,7 +329,7 @@ impl Facts {
         let names = files.iter().map(|file| &file.key.as_str()[start.len()..]);
         let filed = if marker.is_some() { Marks::of_files(names) } else { Marks::default() };
         let upload = marker.and_then(|stat| stat.state);
-        let is_taken = |file: &&ObjectStat| {
+        let is_taken = |file: &&File| {
             matches!(file.state, None | Some(UploadState::Never | UploadState::Conflict))
                 && self.origin.as_ref().is_some_and(|origin| origin.contains_key(&file.key))
         };
@@ -360,19 +363,18 @@ mod tests {
     use super::*;
     use CheckpointState::{Broken, Complete, Incomplete, Unavailable};
     use UploadState::{Conflict, Expired, Manual, Never, Pending, Uploaded};
-    use quarry_proto::v1;
     use std::time::Duration;
 
     fn key(name: &str) -> ObjectKey {
         ObjectKey::new(format!("1/{name}")).unwrap()
     }
 
-    fn listed(name: &str) -> ObjectStat {
-        ObjectStat::of_origin(key(name), v1::OriginObject::default())
+    fn listed(name: &str) -> File {
+        File::listed(key(name))
     }
 
-    fn stat(state: UploadState, cached: bool) -> ObjectStat {
-        ObjectStat { state: Some(state), cached, version: Some(Version::default()), ..listed("a") }
+    fn stat(state: UploadState, cached: bool) -> File {
+        File { state: Some(state), cached, version: Some(Version::default()), ..listed("a") }
     }
 
     fn judge(metadata: Option<Record>, part: Option<Record>, origin: Option<&[&str]>) -> (CheckpointState, bool, bool) {
@@ -398,8 +400,8 @@ mod tests {
         assert_eq!(with(stat(Uploaded, false), None), (Unavailable, false, true));
         assert_eq!(with(stat(Uploaded, false), one), (Broken, false, false));
         assert_eq!(with(stat(Expired, false), None), (Broken, false, false));
-        assert_eq!(with(ObjectStat { lost_page: Some(0), ..stat(Manual, true) }, one), (Broken, false, false));
-        assert_eq!(with(ObjectStat { version: None, ..stat(Uploaded, true) }, both), (Broken, false, false));
+        assert_eq!(with(File { has_lost_page: true, ..stat(Manual, true) }, one), (Broken, false, false));
+        assert_eq!(with(File { version: None, ..stat(Uploaded, true) }, both), (Broken, false, false));
     }
 
     #[test]
@@ -419,7 +421,7 @@ mod tests {
         let is_ours = |files: &[(&str, u64)], has_left_out| {
             let record = |(name, second): &(&str, u64)| {
                 let modified = Some(SystemTime::UNIX_EPOCH + Duration::from_secs(*second));
-                (key(name), Some(Record::Object(ObjectStat { key: key(name), modified, ..stat(Manual, true) })))
+                (key(name), Some(Record::Object(File { key: key(name), modified, ..stat(Manual, true) })))
             };
             let facts = Facts { records: files.iter().map(record).collect(), has_left_out, ..Facts::default() };
             facts.judge(1, "1".into(), &key(METADATA), Vec::new()).is_ours
@@ -433,8 +435,7 @@ mod tests {
 
     #[test]
     fn a_tombstone_hides_the_origins_object_and_only_an_answer_proves_that_metadata_is_missing() {
-        let (since, detail) = (Duration::ZERO, String::new());
-        let deleted = Some(Record::Tombstone { key: key("a"), version: Version::default(), since, detail });
+        let deleted = Some(Record::Tombstone);
         let both = Some(&[METADATA, "a"][..]);
         assert_eq!(judge(None, None, both), (Complete, false, true));
         assert_eq!(judge(None, deleted.clone(), both), (Broken, false, false));

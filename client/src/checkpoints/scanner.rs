@@ -1,28 +1,28 @@
 //! Collects what the shards and the origin have of a run. After the origin's first failure it asks only the shards.
 //!
-//! The calls of `Run` scan first, and `folder` then judges each checkpoint from the collected facts.
+//! The calls of `Run` scan first, and `Facts::judge` then judges each checkpoint.
 //!
 //! A checkpoint's *parts* are the files that its `.metadata` names or refers to. A *record* is what a shard has under a
 //! key: an object manifest or a tombstone.
 
-use super::{
-    folder::{Checkpoint, CheckpointState, Facts, Folder, Part, metadata_key, saved},
-    names::{split, step_of},
-};
+use super::list;
 use crate::{
     boxed,
     error::untrusted,
     objects::{
-        Objects,
-        error::ObjectError,
+        FolderPage, ObjectError, ObjectStat, Objects,
         list::as_origin_failure,
+        markers,
         requests::shards::{Query, key_bytes},
-        run::markers,
-        types::{FolderPage, ObjectStat, Record},
     },
 };
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+use quarry_checkpoint::{
+    File, Record,
+    folder::{Checkpoint, CheckpointState, Facts, Folder, Part, metadata_key, saved},
+    names::{split, step_of},
+};
 use quarry_proto::v1;
 use quarry_wire::{
     ids::ShardId,
@@ -160,7 +160,7 @@ impl RunScanner {
         self.look_up(&mut facts, vec![metadata.clone()]).await?;
         let is_known = matches!(facts.records.get(&metadata), Some(Some(Record::Object(_))));
         let mut parts = if is_known { self.named(&metadata).await? } else { Vec::new() };
-        let mut keys = self.list_cluster(&start).await?;
+        let mut keys = Vec::from_iter(list(&self.cluster, &start).await?.into_iter().map(|stat| stat.key));
         keys.extend(parts.iter().map(|part| part.key.clone()));
         self.look_up(&mut facts, keys).await?;
         // List the origin after reading the records, so that the listing has every object that they call uploaded.
@@ -183,8 +183,8 @@ impl RunScanner {
     /// Whether one of the first markers of ranks or subfolders lacks a part.
     #[boxed]
     async fn has_broken_marker(&self, facts: &mut Facts, folder: &Folder) -> Result<bool, ObjectError> {
-        let markers: Vec<&ObjectStat> = folder.markers().take(MARKERS_CHECKED_MAX).collect();
-        for ObjectStat { key, is_marker, .. } in markers {
+        let markers: Vec<&File> = folder.markers().take(MARKERS_CHECKED_MAX).collect();
+        for File { key, is_marker, .. } in markers {
             let mut parts = if *is_marker { self.named(key).await? } else { Vec::new() };
             if parts.is_empty() && facts.is_readable(key) {
                 parts = self.referred_to(facts, split(key.as_str()).0, key).await?;
@@ -252,26 +252,13 @@ impl RunScanner {
         Ok(self.objects.stat(key).await?.map(|stat| (stat, bytes)))
     }
 
-    async fn list_cluster(&self, start: &str) -> Result<Vec<ObjectKey>, ObjectError> {
-        let mut keys = Vec::new();
-        let mut after = None;
-        loop {
-            let page = self.cluster.list(start, after.as_ref(), usize::MAX).await?;
-            keys.extend(page.entries.into_iter().map(|stat| stat.key));
-            after = page.after;
-            if after.is_none() {
-                return Ok(keys);
-            }
-        }
-    }
-
     /// The origin's objects in a folder, and its parts outside. An ordinary listing would hide them behind records.
     async fn list_origin(
         &self,
         start: &str,
         parts: &[Part],
         has_left_out: &mut bool,
-    ) -> Result<BTreeMap<ObjectKey, ObjectStat>, ObjectError> {
+    ) -> Result<BTreeMap<ObjectKey, File>, ObjectError> {
         let mut found = BTreeMap::new();
         if self.objects.policy().origin.is_none() {
             return Ok(found);
@@ -292,7 +279,7 @@ impl RunScanner {
             } else if !page.resume.is_empty() && page.resume == request.resume {
                 return Err(untrusted("the origin's listing does not advance").into());
             }
-            found.extend(page.entries.into_iter().map(|stat| (stat.key.clone(), stat)));
+            found.extend(page.entries.iter().map(|stat| (stat.key.clone(), File::from(stat))));
             request.resume = page.resume;
             if request.resume.is_empty() {
                 break;
@@ -301,7 +288,9 @@ impl RunScanner {
         for Part { key, .. } in parts {
             if !key.as_str().starts_with(start) {
                 let mark = self.objects.shards().stat(key, limit.step()).await?.mark;
-                found.extend(origin.stat_fresh(key, mark, limit.step()).await?.map(|stat| (key.clone(), stat)));
+                found.extend(
+                    origin.stat_fresh(key, mark, limit.step()).await?.map(|stat| (key.clone(), File::from(&stat))),
+                );
             }
         }
         Ok(found)
@@ -334,6 +323,9 @@ impl RunScanner {
         keys: &[&ObjectKey],
     ) -> Result<Vec<(ObjectKey, Option<Record>)>, ObjectError> {
         let lookups = self.objects.shards().look_up(shard, keys, Query::Stat, self.objects.limit()?.step()).await?;
-        Ok(keys.iter().zip(lookups).map(|(key, lookup)| ((*key).clone(), lookup.record)).collect())
+        let record =
+            |stat: Option<ObjectStat>| stat.map_or(Record::Tombstone, |stat| Record::Object(File::from(&stat)));
+        let records = lookups.into_iter().map(|lookup| Some(record(lookup.record?.into_object())));
+        Ok(keys.iter().map(|key| (*key).clone()).zip(records).collect())
     }
 }

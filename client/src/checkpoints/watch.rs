@@ -3,14 +3,13 @@
 //! The commands and Python call `begin` before the change, and show the warnings after it. A checkpoint *lasts* if it
 //! loads and no TTL will end it. Its *parts* are its data files, and its marker is the `.metadata` that refers to them.
 
-use super::{
+use super::{scanner::RunScanner, url_of};
+use crate::objects::{ObjectError, ObjectStat, Objects};
+use quarry_checkpoint::{
     durability::Durability,
-    names::{METADATA, PART_SUFFIX, is_covered, is_marker, is_written_by_save, parts_prefix, split, step_folder_of},
-    scanner::RunScanner,
-    successors::removed_steps,
-    url_of,
+    keys::{by_run, lone_parts, markers_above, removed_steps},
+    names::{is_marker, split},
 };
-use crate::objects::{Objects, error::ObjectError, types::ObjectStat};
 use quarry_wire::object::ObjectKey;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -117,57 +116,4 @@ async fn durability(
         }
     }
     Ok(best)
-}
-
-/// The keys that may be files of checkpoints, by the prefix of their run. A folder's number alone does not make a run,
-/// because data sets have such folders by the thousand.
-fn by_run(keys: &[String]) -> BTreeMap<&str, Vec<&str>> {
-    let mut runs: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for key in keys {
-        let Some(folder) = step_folder_of(key) else { continue };
-        let (run, step) = split(folder);
-        let name = &key[folder.len() + 1..];
-        let is_only_a_number = step.starts_with(|it: char| it.is_ascii_digit());
-        if !is_only_a_number || is_marker(name) || name.ends_with(PART_SUFFIX) || is_written_by_save(name) {
-            runs.entry(run).or_default().push(key);
-        }
-    }
-    runs
-}
-
-/// The keys under which a finished save that includes one of `keys` would have a marker.
-fn markers_above(keys: &[&str]) -> Vec<String> {
-    let mut markers = BTreeSet::new();
-    for key in keys {
-        markers.extend(step_folder_of(key).map(|step| format!("{step}/{METADATA}")));
-        if key.ends_with(PART_SUFFIX) {
-            let folder = split(key).0;
-            markers.extend([format!("{folder}{METADATA}"), format!("{folder}__0{METADATA}")]);
-        }
-    }
-    markers.into_iter().collect()
-}
-
-/// The parts among `keys` whose marker is not among them.
-fn lone_parts(keys: &[&str]) -> Vec<String> {
-    let covered: BTreeSet<String> = keys.iter().filter_map(|key| parts_prefix(key)).collect();
-    let parts = keys.iter().filter(|key| key.ends_with(PART_SUFFIX));
-    parts.filter(|part| !is_covered(part, &covered)).map(ToString::to_string).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_folder_that_is_only_a_number_needs_a_marker_or_a_shard_to_be_watched() {
-        let keys = ["a/1/.metadata", "b/step-2/model/x", "zarr/0/1", "c/3/a.distcp"].map(String::from);
-        assert_eq!(Vec::from_iter(by_run(&keys).into_keys()), ["a/", "b/", "c/"]);
-    }
-
-    #[test]
-    fn a_shard_is_alone_without_the_marker_of_its_folder_or_rank() {
-        let keys = ["1/.metadata", "1/__0_0.distcp", "2/__1.metadata", "2/__1_0.distcp", "2/__10_0.distcp", "3/log"];
-        assert_eq!(lone_parts(&keys), ["2/__10_0.distcp"]);
-    }
 }
