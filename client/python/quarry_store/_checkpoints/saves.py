@@ -1,17 +1,12 @@
-"""The protocol that makes a save appear whole or not at all. `QuarryWriter`, the callback and the file system use it.
+"""Runs the steps that make a save appear whole or not at all, for `QuarryWriter`, the callback and the file system.
 
-A save puts its parts under names that no other save uses, and then creates their marker. So it never replaces a file of
-another save, not even one that it cannot see because the origin is away.
-
-A save may delete the parts of an earlier one, which may be dead or only slow. It first puts a notice for each part and
-then looks for a marker. A save first puts its marker and then looks for notices and for its parts. So one of the two
-sees the other, and no save returns whose parts are deleted. A notice stays until a save of its folder is complete.
+The native `Save` decides each step; `save.rs` in the crate `quarry-checkpoint` explains the protocol. A notice is the
+empty file by which one save announces that it deletes a part of another.
 """
 
-import re
 import secrets
 import warnings
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import TypeAlias
@@ -19,24 +14,20 @@ from typing import TypeAlias
 from .. import _native
 from .._core.batches import checked
 from .._core.calls import Steps, step
-from .._native import Rules
+from .._native import Rules, Save
 from .._object_stat import ObjectStat
 from .._objects import handles
 from .._objects.handles import AsyncObjects, Objects
 from .._objects.options import PutOptions, Terms
-from ..errors import AlreadyExistsError, BatchError, ConflictError, QuarryError
-from .markers import marker_options
+from ..errors import AlreadyExistsError, BatchError, ConflictError, InvalidArgumentError, QuarryError
 
 Files: TypeAlias = dict[str, ObjectStat]
 """Objects by their paths within a folder."""
 
-_NOTICE = ".removed"
-_PART = re.compile(
-    r"(?P<owner>((?P<rank>__\d+)_\d+\.)?save-[0-9a-f]{16})(?P<end>\.distcp|/.+|\.milestone|\.best-step-\d+|\.removed)"
-)
-"""A file of a save: a shard, a file in the callback's subfolder, a mark, or the notice for one of these."""
 _SWEEP_TIMEOUT = 20.0
 """How long a save waits for the origin to delete leftovers. The cluster continues afterwards."""
+
+notice_for = Save.notice_for
 
 
 def unique_name() -> str:
@@ -49,25 +40,27 @@ def shard_name(stem: str) -> str:
     return f"{stem}.{unique_name()}{Rules.PART_SUFFIX}"
 
 
-def notice_for(name: str) -> str | None:
-    """The name of the notice that precedes the delete of a part. `None` unless a save gives such a name."""
-    return match["owner"] + _NOTICE if (match := _PART.fullmatch(name)) else None
-
-
 def is_notice(name: str) -> bool:
     return notice_for(name) == name
 
 
 def leftovers_in(files: Files, used: Collection[str] = ()) -> Files:
     """The files of saves, without those that are `used` or belong to the marker of a single rank."""
-    return {
-        name: stat for name, stat in files.items() if notice_for(name) and name not in used and _rank(name) not in files
-    }
+    return {name: files[name] for name in Save.leftovers([*files], {*used})}
 
 
-def _rank(name: str) -> str | None:
-    """The marker that a shard has if its rank has saved on its own."""
-    return match["rank"] + Rules.METADATA if (match := _PART.fullmatch(name)) and match["rank"] else None
+def marker_options(options: PutOptions, parts: Sequence[ObjectStat], elapsed: float = 0.0) -> PutOptions:
+    """Returns the options for a marker that names `parts`, the other files of its checkpoint.
+
+    Parts that are never uploaded vanish when their TTL ends. The marker must expire shortly before the first
+    of them, or the checkpoint would still look complete. The stats of the parts are up to `elapsed` seconds old.
+    """
+    options = options | {"after": parts}
+    if ttls := [part.ttl for part in parts if part.ttl is not None and part.state == "never"]:
+        if (ttl := Rules.marker_ttl(min(ttls) - elapsed)) is None:
+            raise InvalidArgumentError("the ttl is too short for this save: its first file has expired")
+        options["ttl"] = ttl
+    return options
 
 
 @dataclass(frozen=True)
@@ -97,33 +90,50 @@ class Saves:
 
         They stay if the folder has a marker, other than the version `replaced`, which must not refer to them.
         """
-        # The cluster frees uploaded parts when it needs their room, and the origin may have a marker for them.
-        doomed = [name for name, stat in leftovers.items() if stat.state != "uploaded" and not is_notice(name)]
-        if not doomed:
-            return False
-        yield from self._put_notices(doomed)
-        markers = yield from self._stats([Rules.METADATA, *{marker for name in doomed if (marker := _rank(name))}])
-        if any(marker and marker.version != replaced for marker in markers):
-            return False
-        yield from self.sweep(doomed)
-        return True
+        doomed = yield from self._run(*Save.clear(leftovers, replaced))
+        yield from self.sweep(doomed or ())
+        return bool(doomed)
 
     def commit(
-        self, name: str, content: bytes, parts: Sequence[ObjectStat], options: PutOptions, elapsed: float = 0.0
-    ) -> Steps[Files]:
-        """Puts the marker `name`, and returns the leftovers beside it. `elapsed` is the age of the stats in `parts`."""
-        options = marker_options(options, parts, elapsed)
-        marker = yield from handles.put(self.objects, self.prefix + name, content, **options)
-        files = yield from self.files(Rules.parts_prefix(name) or "")
+        self,
+        name: str,
+        content: bytes,
+        parts: Sequence[ObjectStat],
+        options: PutOptions,
+        elapsed: float = 0.0,
+        may_replace: bool = False,
+    ) -> Steps[list[str]]:
+        """Puts the marker `name`, and returns the leftovers to sweep. `elapsed` is the age of the stats in `parts`."""
+        put = handles.put(self.objects, self.prefix + name, content, **marker_options(options, parts, elapsed))
         used = {part.key.removeprefix(self.prefix): part for part in parts}
-        # If another save is deleting our parts, or one is gone, the marker is taken back.
-        if any(notice_for(part) in files for part in used) or not (yield from self._are_present(used)):
-            with suppress(ConflictError):
-                yield from handles.delete(
-                    self.objects, marker.key, if_version=marker.version, cluster_only=True, timeout=self.timeout
-                )
+        leftovers = yield from self._run(*Save.commit(name, used, may_replace), put)
+        if leftovers is None:
             raise ConflictError(f"files of {self._url} have expired, or another save has taken them for leftovers")
-        return leftovers_in(files, used)
+        return leftovers
+
+    def _run(
+        self, save: Save, request: tuple[str, list[str]], put_marker: Steps[ObjectStat] | None = None
+    ) -> Steps[list[str] | None]:
+        """Runs the actions of `save`. Returns the files that may be deleted, or `None` if it fails."""
+        while True:
+            found: Files = {}
+            match request:
+                case "put_notices", names:
+                    yield from self._put_notices(names)
+                case "put_marker", _ if put_marker:
+                    marker = yield from put_marker
+                case "list", [start]:
+                    found = yield from self.files(start)
+                case "stat", names:
+                    found = yield from self._stats(names)
+                case "withdraw_marker", _:
+                    with suppress(ConflictError):
+                        yield from handles.delete(
+                            self.objects, marker.key, if_version=marker.version, cluster_only=True, timeout=self.timeout
+                        )
+                case action, names:
+                    return names if action == "succeed" else None
+            request = save.step(found)
 
     def sweep(self, names: Collection[str]) -> Steps[None]:
         """Deletes files that no marker can refer to any more. A failure is only a warning."""
@@ -141,18 +151,14 @@ class Saves:
     def _cluster(self) -> _native.Objects:
         return self.objects._native.with_options(Terms(cluster_only=True, timeout=self.timeout))
 
-    def _stats(self, names: Collection[str]) -> Steps[list[ObjectStat | None]]:
+    def _stats(self, names: Sequence[str]) -> Steps[Files]:
         keys = [self.prefix + name for name in names]
-        results = yield from step(self._cluster().stat_many(keys))
-        return checked(keys, [ObjectStat(**result) if isinstance(result, dict) else result for result in results])
-
-    def _are_present(self, parts: Mapping[str, ObjectStat]) -> Steps[bool]:
-        found = yield from self._stats(parts)
-        return [stat and stat.version for stat in found] == [part.version for part in parts.values()]
+        results = checked(keys, (yield from step(self._cluster().stat_many(keys))))
+        return {name: ObjectStat(**fields) for name, fields in zip(names, results, strict=True) if fields}
 
     def _put_notices(self, names: Collection[str]) -> Steps[None]:
         # A notice is empty, so it needs no room.
-        notices = {self.prefix + notice: b"" for name in names if (notice := notice_for(name))}
+        notices = {self.prefix + name: b"" for name in names}
         try:
             yield from handles.put_many(self.objects, notices, upload="never", timeout=self.timeout)
         except BatchError as error:

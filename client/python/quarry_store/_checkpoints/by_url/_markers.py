@@ -17,7 +17,7 @@ from ..._object_stat import ObjectStat
 from ..._objects import handles
 from ..._objects.entry import Entry
 from ..._objects.options import PutOptions
-from ..markers import marker_options
+from ..saves import marker_options
 from . import _outage
 from ._names import DRAFT, METADATA, SAVED_SHARD, TORCH_SHARD, parts_in
 

@@ -1,8 +1,7 @@
 """Keeps a call that stores a whole checkpoint from mixing it with the one that its target has.
 
-A part such as `model.pt` has the same name in every save. As in the commands, the old marker is therefore deleted
-before such a part changes, and the new one is written last. `examine` changes nothing, so that every refusal of a call
-precedes its first `retract`.
+The native `Rules` say which files change only after the old marker is retracted; see `overwrite.rs` in the crate
+`quarry-checkpoint`. `examine` changes nothing, so that every refusal of a call precedes its first `retract`.
 """
 
 import errno
@@ -10,7 +9,7 @@ import os
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import NamedTuple, TypeAlias
+from typing import Literal, NamedTuple, TypeAlias
 
 from ..._core.buffers import Data, source
 from ..._core.calls import Blocking, Steps, complete
@@ -19,7 +18,6 @@ from ..._objects import handles
 from ..._objects.entry import Entry
 from ..._objects.options import PutOptions
 from ...errors import LostError
-from ..saves import notice_for
 from . import _markers, _outage
 from ._names import SAVED_SHARD, TORCH_SHARD, is_marker, parts_in
 
@@ -65,17 +63,17 @@ class Overwrite:
     """What a call must do about the place of one of its markers."""
 
     marker: Entry
-    needs_retraction: bool = False
+    retraction: Literal["in_cluster", "in_origin"] | None = None
     replaces_save: bool = False
     """Whether the place has the marker of another save, whose files go afterwards."""
     conditions: dict[str, PutOptions] = field(default_factory=dict)
     """The options that keep puts from replacing a checkpoint that the call cannot see, by their paths."""
 
     def retract(self) -> Steps[None]:
-        if not self.needs_retraction:
+        if not self.retraction:
             return
-        if self.marker.objects.origin:
-            # This raises while the origin is away: the delete would take effect, and the copy could not follow.
+        if self.retraction == "in_origin":
+            # This raises while the origin is away.
             yield from self.marker.parent.with_origin.is_folder()
         if (yield from _outage.delete(self.marker)) == "pending":
             raise _markers.pending_error(self.marker.path)
@@ -98,12 +96,10 @@ def examine(marker: Entry, sources: dict[str, str], open_source: OpenSource) -> 
 
     new = yield from open_source(sources[marker.key])
     content = yield from new.read(range(new.size))
-    # Orbax's commit file is the only other kind of marker.
-    covers_folder = Rules.is_marker_by_name(marker.key) or not is_marker(marker.key)
     if not old:
         # Shards get their conditions one by one.
         keys = [key for key in sources if not SAVED_SHARD.fullmatch(marker.at_key(key).name)]
-        is_exposed = covers_folder and not parts_in(content)
+        is_exposed = Rules.covers_folder(marker.key) and not parts_in(content)
         return Overwrite(marker, conditions=(yield from _conditions(marker, keys)) if is_exposed else {})
 
     names = {key: key.removeprefix(marker.parent.prefix) for key in sources if key != marker.key}
@@ -111,14 +107,13 @@ def examine(marker: Entry, sources: dict[str, str], open_source: OpenSource) -> 
         raise _markers.complete_error(marker)
     old_content, named = yield from _read_marker(marker)
     overwrite = Overwrite(marker, replaces_save=content != old_content)
-    for key, name in names.items():
-        # A name that is unique to a save always has the same bytes.
-        is_part = (key in named if named else covers_folder) and not notice_for(name)
-        if is_part and (yield from _changes(marker.at_key(key), open_source(sources[key]), is_named=bool(named))):
-            if old.version is None:
+    for key in Rules.guarded_by(marker.key, named, [*names]):
+        if (yield from _changes(marker.at_key(key), open_source(sources[key]), is_named=bool(named))):
+            retraction = Rules.retraction(old, takes_hidden=bool(marker.objects.origin))
+            if retraction == "refused":
                 raise FileExistsError(errno.EEXIST, "Quarry does not replace another program's object", marker.path)
             yield from _check_whole(marker, new, content, sources, open_source)
-            overwrite.needs_retraction = True
+            overwrite.retraction = retraction
             break
     return overwrite
 

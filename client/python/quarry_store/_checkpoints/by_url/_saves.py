@@ -195,17 +195,17 @@ def commit(draft: Entry, marker: Entry, options: PutOptions) -> Steps[list[Steps
     parts, options = yield from _markers.prepare_marker(marker, content, options)
     is_first = not save.replaces and marker.name == METADATA and (yield from _markers.is_known_absent(marker))
 
-    def put(options: PutOptions) -> Steps[Files]:
+    def put(options: PutOptions) -> Steps[list[str]]:
         with marker.errors():
-            return (yield from saves.commit(marker.name, content, parts, options))
+            return (yield from saves.commit(marker.name, content, parts, options, may_replace=True))
 
     is_overwritten = False
-    if save.replaces and _may_overwrite(marker, options):
-        # A namespace without overwrite lets a marker replace only a version that it names.
+    # In a namespace without overwrite, only a marker with parts replaces an object, and only a version that it names.
+    if save.replaces and _may_overwrite(marker, options) and (parts or marker.objects.overwrite):
         old = None if marker.objects.overwrite else (yield from _outage.stat_for_write(marker))
         version = old.version if old and old.state != "conflict" else None
-        # No put replaces the marker of another program, and meta nodes of release 0.4.0 refuse the condition.
-        with suppress(FileExistsError, PermissionError):
+        # No put replaces the marker of another program.
+        with suppress(FileExistsError):
             leftovers = yield from put(options | {"if_version": version})
             is_overwritten = True
     if not is_overwritten:
@@ -218,8 +218,7 @@ def commit(draft: Entry, marker: Entry, options: PutOptions) -> Steps[list[Steps
 
     removals = []
     if referenced := parts_in(content):
-        # The origin may have another marker, which needs its shards until this one has replaced it.
-        yield from saves.sweep([name for name, stat in leftovers.items() if stat.state != "uploaded"])
+        yield from saves.sweep(leftovers)
         kept = {marker.sibling(name).key for name in referenced}
         if is_overwritten:
             removals.append(_rules.remove_unused_files(marker, kept, is_overwritten=True, is_save=True))

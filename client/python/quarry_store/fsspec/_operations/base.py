@@ -178,7 +178,7 @@ class Base(AsyncFileSystem):
         if not is_deferred:
             kept = {target.partition("/")[2] for target in sources}
             await _rules.finish_in_background(
-                _rules.remove_unused_files(it.marker, kept, is_overwritten=not it.needs_retraction, is_save=False)
+                _rules.remove_unused_files(it.marker, kept, is_overwritten=not it.retraction, is_save=False)
                 for it in found.values()
                 if it.replaces_save
             )
