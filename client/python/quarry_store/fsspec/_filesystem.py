@@ -1,8 +1,7 @@
 """The file system that fsspec creates for `quarry://` URLs. Pickles name this module, so the class must stay here.
 
-`_operations` maps each of fsspec's operations to calls on objects. The files of PyTorch checkpoints get special care. A
-marker (`.metadata`) is written after its shards (`.distcp`) and deleted before them, so that no partial checkpoint
-looks complete.
+`_operations` maps each of fsspec's operations to calls on objects. It leaves the rules of checkpoints to one hook,
+`_checkpoints.by_url`. `_callers` tells which library is calling.
 """
 
 from ._operations.deletes import Deletes

@@ -13,8 +13,8 @@ import pytest
 from fsspec import AbstractFileSystem
 
 from quarry_store import InvalidArgumentError, LocalCluster, Objects, Run
+from quarry_store._checkpoints.by_url import _puts
 from quarry_store._objects.entry import Entry
-from quarry_store.fsspec import _writing
 from support import run_python
 
 SHARDS = ["__0_0.distcp", "__1_0.distcp"]
@@ -184,9 +184,9 @@ def test_a_failed_copy_over_a_checkpoint_never_leaves_a_marker_beside_two_saves(
         return prepare(entry, *arguments)
 
     copy("old")
-    prepare = _writing._prepare
+    prepare = _puts._prepare
     with monkeypatch.context() as patch:
-        patch.setattr(_writing, "_prepare", fail_at_last_part)
+        patch.setattr(_puts, "_prepare", fail_at_last_part)
         for text, expected in (("old", [b"old", b"old", b"old"]), ("new", [None, b"new", b"old"])):
             with pytest.raises(ConnectionError):
                 copy(text)

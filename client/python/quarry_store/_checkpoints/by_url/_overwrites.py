@@ -6,7 +6,7 @@ The native `Rules` say which files change only after the old marker is retracted
 
 import errno
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Literal, NamedTuple, TypeAlias
@@ -16,10 +16,11 @@ from ..._core.calls import Blocking, Steps, complete
 from ..._native import Rules
 from ..._objects import handles
 from ..._objects.entry import Entry
-from ..._objects.options import PutOptions
+from ..._objects.options import PutOptions, Terms
 from ...errors import LostError
-from . import _markers, _outage
+from . import _markers, _outage, _rules
 from ._names import SAVED_SHARD, TORCH_SHARD, is_marker, parts_in
+from ._plan import Plan
 
 
 class Source(NamedTuple):
@@ -87,7 +88,38 @@ class Overwrite:
         pass
 
 
-def examine(marker: Entry, sources: dict[str, str], open_source: OpenSource) -> Steps[Overwrite]:
+class Overwrites:
+    """The markers that one call stores. It adds to the `conditions` of its plan."""
+
+    def __init__(self, plan: Plan, open_source: OpenSource) -> None:
+        self._plan = plan
+        self._open_source = open_source
+        self._sources = {target: source for source, target in plan.pairs}
+        self._found: dict[str, Overwrite] = {}
+
+    def examine(self, target: str, marker: Entry, put_options: Callable[[], PutOptions]) -> Steps[None]:
+        if marker.objects.overwrite and (parts := self._plan.parts[target]):
+            # An invalid option must not cost the target its marker.
+            marker.objects._native.with_options(Terms(**put_options()))
+            by_key = {path.partition("/")[2]: self._sources[path] for path in [target, *sorted(parts)]}
+            self._found[target] = yield from _examine(marker, by_key, self._open_source)
+
+    def outermost_first(self) -> Iterator[Overwrite]:
+        for _, target in reversed(self._plan.markers):
+            if overwrite := self._found.get(target):
+                self._plan.conditions |= overwrite.conditions
+                yield overwrite
+
+    async def remove_replaced_files(self) -> None:
+        kept = {target.partition("/")[2] for target in self._sources}
+        await _rules.finish_in_background(
+            _rules.remove_unused_files(it.marker, kept, is_overwritten=not it.retraction, is_save=False)
+            for it in self._found.values()
+            if it.replaces_save
+        )
+
+
+def _examine(marker: Entry, sources: dict[str, str], open_source: OpenSource) -> Steps[Overwrite]:
     """`sources` has the source of `marker`, and of each file that the call stores beside it, by their keys."""
     was_unseen = _markers.is_origin_unseen(marker)
     old = yield from _outage.stat_for_write(marker)

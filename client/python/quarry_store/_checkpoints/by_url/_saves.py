@@ -5,7 +5,7 @@ to refer to those. The ranks cannot tell each other these names, so the writer o
 have appeared since its save began. If that leaves a choice, another save has written there too, and this one fails.
 
 A shard here is a `.distcp` file of tensors, and the marker is `.metadata` or the `__RANK.metadata` of one rank. A save
-calls `begin`, `prepare_shard` for each shard, `put_draft` for `.metadata.tmp`, and `commit` for the rename.
+calls `begin_save`, `prepare_shard` for each shard, `put_draft` for `.metadata.tmp`, and `commit_save` for the rename.
 
 A save may replace a complete checkpoint after a rollback, which is torchtitan's resuming from an earlier step. Its
 rename overwrites the marker, and the old shards go once the origin has the new marker.
@@ -57,12 +57,17 @@ _earlier: Memory[dict[int, Files]] = Memory()
 _drafts: Memory[_Draft] = Memory()
 
 
-def note_resume(marker: Entry) -> None:
-    if (step := step_of(marker.parent.key)) is not None:
+def begin_load(marker: Entry, is_origin_only: bool, is_resume: bool) -> Steps[None]:
+    """Every rank of torch opens the marker. Without `is_resume`, it may load an earlier step only to evaluate it."""
+    # Only a marker that the cluster does not have lacks the versions of its shards.
+    if is_origin_only:
+        yield from _markers.check_not_replaced(marker)
+    _outage.note_marker(marker, exists=True)
+    if is_resume and marker.name == METADATA and (step := step_of(marker.parent.key)) is not None:
         _loads.set(marker.parent.parent, _Load(step, datetime.now(UTC)))
 
 
-def begin(folder: Entry) -> Steps[None]:
+def begin_save(folder: Entry) -> Steps[None]:
     """Notes what earlier attempts have left, and removes what no rank of this save will."""
     _drafts.drop(folder.child(f"{METADATA}.tmp"))
     with folder.errors():
@@ -178,7 +183,7 @@ def _own_shards(draft: Entry, wanted: set[str], taken: set[str]) -> Steps[dict[s
     return names
 
 
-def commit(draft: Entry, marker: Entry, options: PutOptions) -> Steps[list[Steps[None]]]:
+def commit_save(draft: Entry, marker: Entry, options: PutOptions) -> Steps[list[Steps[None]]]:
     """Renames `draft` to `marker`, deletes the files that this leaves without use, and warns of a weakened run.
 
     Returns the deletes that must wait for the marker's upload.

@@ -7,16 +7,15 @@ from typing import Any, TypeVar, cast
 
 from fsspec.asyn import AsyncFileSystem, get_loop
 
-from ..._checkpoints.by_url import _overwrites, _rules
-from ..._checkpoints.by_url._overwrites import OpenSource, Overwrite
+from ..._checkpoints import by_url
+from ..._checkpoints.by_url import Pair, Plan
 from ..._core.calls import Steps, complete_async
 from ..._core.settings import Location, Options, Settings, resolve
 from ..._native import Rules, RunWatch
 from ..._objects.entry import Entry
-from ..._objects.options import UPLOAD_TIMEOUT, PutOptions, Terms
+from ..._objects.options import UPLOAD_TIMEOUT, PutOptions
 from ...errors import InvalidArgumentError
 from .._callers import Caller, check_caller, is_torchtitan
-from .._plan import Pair, Plan
 
 T = TypeVar("T")
 
@@ -145,7 +144,7 @@ class Base(AsyncFileSystem):
         self,
         transfer: Callable[[Pair], Awaitable[object]],
         plan: Plan,
-        open_source: OpenSource,
+        open_source: by_url.OpenSource,
         options: dict[str, Any],
         at_once: int | None = None,
         is_deferred: bool = False,
@@ -154,21 +153,15 @@ class Base(AsyncFileSystem):
 
         `is_deferred` says that a transaction publishes the transfers.
         """
-        sources = {target: source for source, target in plan.pairs}
-        found: dict[str, Overwrite] = {}
+        overwrites = by_url.Overwrites(plan, open_source)
 
         async def examine(pair: Pair) -> None:
             marker = await self._entry(pair.target)
-            if marker.objects.overwrite and plan.parts[pair.target]:
-                # An invalid option must not cost the target its marker.
-                marker.objects._native.with_options(Terms(**self._put_options(options, False)))
-                by_key = {it.partition("/")[2]: sources[it] for it in [pair.target, *sorted(plan.parts[pair.target])]}
-                found[pair.target] = await complete_async(_overwrites.examine(marker, by_key, open_source))
+            await complete_async(overwrites.examine(pair.target, marker, lambda: self._put_options(options, False)))
 
         if options.get("mode") != "create":
             await self._each(examine, plan.markers)
-        for overwrite in (found[target] for _, target in reversed(plan.markers) if target in found):
-            plan.conditions |= overwrite.conditions
+        for overwrite in overwrites.outermost_first():
             if is_deferred:
                 self.transaction.files.append(overwrite)
             else:
@@ -176,14 +169,9 @@ class Base(AsyncFileSystem):
 
         await self._markers_last(transfer, plan, at_once)
         if not is_deferred:
-            kept = {target.partition("/")[2] for target in sources}
-            await _rules.finish_in_background(
-                _rules.remove_unused_files(it.marker, kept, is_overwritten=not it.retraction, is_save=False)
-                for it in found.values()
-                if it.replaces_save
-            )
+            await overwrites.remove_replaced_files()
 
     async def _watch_targets(self, plan: Plan) -> list[RunWatch]:
         """Examines the runs in which `plan` may replace files."""
         targets = await self._entries(target for _, target in plan.pairs)
-        return await complete_async(_rules.watch(entry for entry in targets if entry.objects.overwrite))
+        return await complete_async(by_url.watch(entry for entry in targets if entry.objects.overwrite))

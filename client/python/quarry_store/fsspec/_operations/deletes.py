@@ -1,8 +1,6 @@
 """Deletes objects and folders, in the cluster and in the origin.
 
-A checkpoint's marker (`.metadata`) goes before its shards (`.distcp`), so that no partial checkpoint looks complete.
-The native `Rules` decide that order, and which uploads a delete waits for. A delete is "pending" while the origin may
-still have the object.
+`by_url` orders the deletes, and decides which uploads they wait for.
 """
 
 import errno
@@ -14,10 +12,8 @@ from typing import Any
 
 from fsspec.asyn import sync
 
-from ..._checkpoints.by_url import _markers, _outage, _rules
-from ..._checkpoints.by_url._names import is_marker, is_shard
+from ..._checkpoints import by_url
 from ..._core.calls import complete_async
-from ..._native import Rules
 from ..._object_stat import ObjectStat
 from ..._objects.entry import Entry
 from .._callers import overwrites_by_rm
@@ -40,7 +36,7 @@ class Deletes(Base):
             raise PermissionError(errno.EPERM, "rm needs a namespace", "quarry://")
 
         if not recursive and not any(map(has_magic, given)):
-            await complete_async(_rules.await_successors(await self._entries(given), self._prune_timeout))
+            await complete_async(by_url.await_successors(await self._entries(given), self._prune_timeout))
             await self._remove(given)
         elif given:
             await self._remove_matches(given, recursive, maxdepth, _overwrites or overwrites_by_rm())
@@ -69,7 +65,7 @@ class Deletes(Base):
 
         # While the origin is away, a step that it never got can still be removed, which keeps room for the next saves.
         folder = await self._entry(given[0]) if len(given) == len(literal_paths) == 1 else None
-        cluster_only = bool(folder and not maxdepth and await complete_async(_outage.is_only_in_cluster(folder)))
+        cluster_only = bool(folder and not maxdepth and await complete_async(by_url.is_only_in_cluster(folder)))
         if folder and cluster_only:
             entries = [folder.in_cluster.at_key(stat.key) for stat in await complete_async(folder.records())]
         else:
@@ -83,56 +79,31 @@ class Deletes(Base):
         paths = [entry.path for entry in entries]
 
         # The origin must not lose its last checkpoint before it has the next one.
-        await complete_async(_rules.await_successors(entries, self._prune_timeout))
+        await complete_async(by_url.await_successors(entries, self._prune_timeout))
         if recursive and not self._cluster_only:
             named = await self._entries(literal_paths)
-            if not await complete_async(_rules.await_uploads_beside(named, entries, self._removal_timeout, overwrites)):
+            if not await complete_async(by_url.await_uploads_beside(named, entries, self._removal_timeout, overwrites)):
                 return
 
-        watches = await complete_async(_rules.watch(entries))
+        watches = await complete_async(by_url.watch(entries))
         await self._delete(paths, cluster_only=cluster_only)
         if empties_folders:
             await self._delete_folders([*literal_paths, *folders_above(paths).intersection(paths)])
-        await complete_async(_rules.warn_after_removal(watches))
+        await complete_async(by_url.warn_after_removal(watches))
 
     async def _delete(
         self, paths: list[str], only: dict[str, ObjectStat] | None = None, cluster_only: bool = False
     ) -> list[str]:
-        """Deletes markers before their shards, and returns the paths that name no object.
+        """Returns the paths that name no object.
 
         `only` has the version to delete for each path.
         """
-        results: dict[str, str | None] = {}
 
         async def locate(path: str) -> Entry:
             entry = await self._entry(path)
             return entry.in_cluster if cluster_only else entry
 
-        async def delete(path: str) -> None:
-            entry = await locate(path)
-            results[path] = await complete_async(entry.delete(only[path]) if only else _outage.delete(entry))
-            _outage.note_marker(entry, exists=False)
-
-        async def release(shard: str) -> None:
-            await complete_async(_markers.release_shards(await locate(shard)))
-
-        pending: list[str] = []
-        for indices in Rules.delete_rounds(paths):
-            # While the origin still has a marker, deleting its parts would leave a checkpoint that only looks complete.
-            if pending:
-                raise _markers.pending_error(min(pending))
-            due = [paths[index] for index in indices]
-            # Even a marker without parts beside it goes first, because its list may name files in other folders.
-            await self._each(delete, filter(is_marker, due))
-            # One shard per folder suffices to check that the folder's marker is gone.
-            await self._each(release, {self._parent(path): path for path in due if is_shard(path)}.values())
-            await self._each(delete, [path for path in due if not is_marker(path)])
-            pending = [path for path in due if results[path] == "pending"]
-
-        if pending:
-            message = f"the cluster is still removing {len(pending)} objects from the origin, such as {min(pending)}"
-            _rules.warn(message)
-        return [path for path, result in results.items() if result is None]
+        return await by_url.delete_in_order(paths, only, locate, self._each)
 
     async def _delete_folders(self, paths: Iterable[str]) -> int:
         """Deletes the objects by which S3 tools mark the emptied folders `paths`, and returns their number."""

@@ -6,14 +6,13 @@ from typing import Any
 from fsspec.compression import compr
 from fsspec.core import get_compression
 
-from ..._checkpoints.by_url import _markers, _outage, _saves
-from ..._checkpoints.by_url._names import METADATA, is_marker
+from ..._checkpoints import by_url
 from ..._core.calls import complete
 from ..._objects.entry import Entry
 from .. import _compression, _writing
 from .._callers import is_torch, is_torchtitan, reported_to_trainer
 from .._reading import ReadFile
-from .._writing import Draft, WriteFile
+from .._writing import WriteFile
 from .base import Base
 
 
@@ -58,20 +57,14 @@ class Files(Base):
             start, put_options = complete(_writing.read_for_append(entry, put_options))
 
         if is_torch(self._caller):
-            draft = Draft.begin_for_torch(entry, put_options, self._replace_checkpoints)
+            draft = by_url.Draft.begin_for_torch(entry, put_options, self._replace_checkpoints)
         else:
-            draft = Draft.begin(entry, put_options, "any")
+            draft = by_url.Draft.begin(entry, put_options, "any")
         with reported_to_trainer(self._caller, path):
             return WriteFile(self, complete(draft), self._caller, autocommit, start)
 
     def _open_to_read(self, entry: Entry, block_size: int | None, options: dict[str, Any]) -> ReadFile:
         file = ReadFile(self, entry, block_size, options)
-        # Every rank opens the marker. Only one that the cluster does not have lacks the versions of its shards.
-        if file.details["state"] is None and is_marker(entry.key) and is_torch(self._caller):
-            complete(_markers.check_not_replaced(entry))
-        if entry.name == METADATA and is_torch(self._caller):
-            _outage.note_marker(entry, exists=True)
-            # Any other program may load an earlier step only to evaluate it.
-            if is_torchtitan(self._caller):
-                _saves.note_resume(entry)
+        if by_url.is_marker(entry.key) and is_torch(self._caller):
+            complete(by_url.begin_load(entry, file.details["state"] is None, is_torchtitan(self._caller)))
         return file

@@ -1,6 +1,6 @@
 """Tells what exists: `info`, `exists`, `ls`, `find` and `walk`.
 
-An error must never look like a missing file, because a trainer would then start over. `_outage` decides what can be
+An error must never look like a missing file, because a trainer would then start over. `by_url` decides what can be
 answered while the origin is unreachable.
 """
 
@@ -13,8 +13,7 @@ from typing import Any
 
 from fsspec.asyn import sync
 
-from ..._checkpoints.by_url import _outage, _saves
-from ..._checkpoints.by_url._names import is_marker
+from ..._checkpoints import by_url
 from ..._core.calls import Steps, complete, complete_async
 from ..._objects.entry import Details, Entry, folder_details, is_of_deleted_namespace, namespace_names
 from ...errors import InvalidArgumentError
@@ -26,25 +25,25 @@ class Listings(Base):
     async def _info(self, path: str, **_: Any) -> Details:
         if not self._strip_protocol(path):
             return folder_details("")
-        return await complete_async(_outage.info(await self._entry(path)))
+        return await complete_async(by_url.info(await self._entry(path)))
 
     def exists(self, path: str, **options: Any) -> bool:
         """Returns whether `path` is an object or a folder. An outage raises, instead of hiding a file."""
         # Torch asks in order to warn or to replace. The answer need not wait for an absent origin, since no put does.
-        if is_marker(os.fspath(path)) and is_torch(self._caller):
+        if by_url.is_marker(os.fspath(path)) and is_torch(self._caller):
             with reported_to_trainer(self._caller, path), suppress(FileNotFoundError):
-                return bool(complete(_saves.has_marker(complete(self._locate(path)))))
+                return bool(complete(by_url.has_marker(complete(self._locate(path)))))
         return bool(sync(self.loop, self._exists, path, **options))
 
     # The base class returns False for any error. A trainer would then delete a complete checkpoint as abandoned.
     async def _isfile(self, path: str) -> bool:
         with suppress(FileNotFoundError):
-            return "/" in self._strip_protocol(path) and await complete_async(_outage.is_file(await self._entry(path)))
+            return "/" in self._strip_protocol(path) and await complete_async(by_url.is_file(await self._entry(path)))
         return False
 
     async def _isdir(self, path: str) -> bool:
         with suppress(FileNotFoundError):
-            return not self._strip_protocol(path) or await complete_async(_outage.is_folder(await self._entry(path)))
+            return not self._strip_protocol(path) or await complete_async(by_url.is_folder(await self._entry(path)))
         return False
 
     def modified(self, path: str) -> datetime:
@@ -61,7 +60,7 @@ class Listings(Base):
         return str(details.get("version") or details)
 
     async def _ls(self, path: str, detail: bool = True, **_: Any) -> list[Any]:
-        found = await self._list(path, _outage.list_folder)
+        found = await self._list(path, by_url.list_folder)
         return found if detail else [details["name"] for details in found]
 
     async def _list(self, path: str, children: Callable[[Entry], Steps[list[Details]]]) -> list[Details]:

@@ -1,6 +1,6 @@
 """Copies and moves objects. The cluster cannot rename, so this process reads each object and puts it again.
 
-`_plan` decides which file goes where. `_rules` decides when the source of a move may be deleted, and warns if a call
+`_plan` decides which file goes where. `by_url` decides when the source of a move may be deleted, and warns if a call
 has harmed the checkpoints of a run.
 """
 
@@ -10,15 +10,12 @@ from typing import Any
 
 from fsspec.asyn import sync
 
-from ..._checkpoints.by_url import _markers, _overwrites, _rules, _saves
-from ..._checkpoints.by_url._markers import Parts
-from ..._checkpoints.by_url._names import is_commit, is_marker
+from ..._checkpoints import by_url
+from ..._checkpoints.by_url import Pair, Plan
 from ..._core.calls import Steps, complete_async
-from ..._native import Rules
 from ..._object_stat import ObjectStat
 from .._callers import reported_to_trainer
-from .._plan import Pair, Plan, plan_copy, warn_of_folder
-from .._writing import Draft
+from .._plan import plan_copy, warn_of_folder
 from .deletes import Deletes, needs_recursive
 
 _NOTICE_AFTER = 2.0
@@ -51,14 +48,14 @@ class Moves(Deletes):
                 if not skips_missing or error.filename != pair.source:
                     raise
                 if on_error is None:
-                    _rules.warn(f"{pair.source} is not copied, because it has vanished")
+                    by_url.warn(f"{pair.source} is not copied, because it has vanished")
 
         watches = await self._watch_targets(plan)
         await self._store(copy, plan, self._open_source, options)
-        await complete_async(_rules.warn_after_copy(watches))
+        await complete_async(by_url.warn_after_copy(watches))
 
-    def _open_source(self, path: str) -> Steps[_overwrites.Source]:
-        return (yield from _overwrites.open_object((yield from self._locate(path))))
+    def _open_source(self, path: str) -> Steps[by_url.Source]:
+        return (yield from by_url.open_object((yield from self._locate(path))))
 
     async def _cp_file(self, path1: str, path2: str, *, plan: Plan | None = None, **options: Any) -> ObjectStat | None:
         """Reads and puts, also during a transaction. Returns what it has read, or `None` for a folder.
@@ -75,16 +72,7 @@ class Moves(Deletes):
         put_options = self._put_options(kept | options, False)
         put_options["expected_length"] = opened.stat.size
 
-        # The copy of a marker names the copies of its parts. It keeps the time of its save, which orders a run.
-        parts = Parts()
-        if is_marker(source.key) and is_marker(target.key):
-            listed = await complete_async(_markers.copied_parts(source, target, plan.targets if plan else {}))
-            parts = Parts(listed, plan.keys_beside(target.path) if plan else ())
-            if opened.stat.modified and Rules.is_marker_by_name(target.key):
-                metadata = dict(put_options.get("metadata") or {})
-                put_options["metadata"] = Rules.with_save_time(metadata, opened.stat.modified)
-
-        draft = await complete_async(Draft.begin(target, put_options, "markers last" if plan else "any", parts))
+        draft = await complete_async(by_url.Draft.begin_copy(source, opened.stat, target, put_options, plan))
         try:
             for span in opened.chunks(range(opened.stat.size)):
                 await complete_async(draft.write(await complete_async(opened.read(span))))
@@ -111,11 +99,11 @@ class Moves(Deletes):
             return
 
         # Torch ends a save by renaming `.metadata.tmp`.
-        if isinstance(source, str) and isinstance(target, str) and is_commit(source, target):
+        if isinstance(source, str) and isinstance(target, str) and by_url.is_commit(source, target):
             draft = await self._entry(source)
             marker = await self._entry(target)
-            removals = await complete_async(_saves.commit(draft, marker, self._put_options(options, False)))
-            return await _rules.finish_in_background(removals)
+            removals = await complete_async(by_url.commit_save(draft, marker, self._put_options(options, False)))
+            return await by_url.finish_in_background(removals)
 
         plan = await plan_copy(self, path1, path2, recursive, maxdepth)
         if not plan.pairs:
@@ -133,13 +121,13 @@ class Moves(Deletes):
             if stat := await self._cp_file(*pair, plan=plan, _condition=plan.conditions.get(pair.target), **options):
                 copied[pair.source] = stat
             elif not recursive:
-                _rules.warn(f"{pair.source} is not moved, because a folder needs recursive=True")
+                by_url.warn(f"{pair.source} is not moved, because a folder needs recursive=True")
 
         async def secure(pair: Pair) -> None:
-            if message := await complete_async(_rules.secure_copy(*await self._entries(pair))):
+            if message := await complete_async(by_url.secure_copy(*await self._entries(pair))):
                 messages.append(message)
 
-        source_watches = await complete_async(_rules.watch(await self._entries(source for source, _ in plan.pairs)))
+        source_watches = await complete_async(by_url.watch(await self._entries(source for source, _ in plan.pairs)))
         target_watches = await self._watch_targets(plan)
         await self._store(copy, plan, self._open_source, options)
 
@@ -151,8 +139,8 @@ class Moves(Deletes):
         finally:
             notice.cancel()
         if messages:
-            _rules.warn(min(messages))
+            by_url.warn(min(messages))
 
         await self._delete([*copied], copied)
-        await complete_async(_rules.warn_after_removal(source_watches))
-        await complete_async(_rules.warn_after_copy(target_watches))
+        await complete_async(by_url.warn_after_removal(source_watches))
+        await complete_async(by_url.warn_after_copy(target_watches))

@@ -11,22 +11,19 @@ import uuid
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 from fsspec.callbacks import DEFAULT_CALLBACK
 
-from ..._checkpoints.by_url import _markers
-from ..._checkpoints.by_url._names import METADATA, is_marker
+from ..._checkpoints import by_url
+from ..._checkpoints.by_url import Pair
 from ..._core.calls import complete_async, in_thread
-from ..._native import Rules
-from ..._object_stat import ObjectStat
 from ..._objects import handles
 from ..._objects.entry import Entry
 from ..._objects.reader import Opened
 from ...errors import ConflictError
 from .. import _ranges
-from .._plan import Pair, plan_get, warn_of_folder
+from .._plan import plan_get, warn_of_folder
 from .._ranges import Bounds
 from .base import Base
 
@@ -117,19 +114,10 @@ class Reads(Base):
             warn_of_folder(rpath)
 
         async def retract(part: Pair) -> None:
-            """Removes the local markers of a changing file. Old and new parts would otherwise look like one save."""
-            markers = [it for it in plan.markers if part.target in plan.parts[it.target] and os.path.isfile(it.target)]
-            for marker in markers:
-                await complete_async(_markers.check_source(await self._entry(marker.source)))
-            for marker in reversed(markers):
-                Path(marker.target).resolve().unlink(missing_ok=True)
+            await complete_async(by_url.retract_local_markers(part, plan, self._locate))
 
         async def download(pair: Pair) -> None:
-            if is_marker(pair.source) and plan.order != "any":
-                marker = await self._entry(pair.source)
-                await complete_async(_markers.check_source(marker))
-                if os.path.basename(pair.target) == METADATA and (stat := await complete_async(marker.stat())):
-                    _write_marks(Path(pair.target).parent, stat)
+            await complete_async(by_url.prepare_download(pair, plan, self._locate))
             with callback.branched(*pair) as child:
                 await self._get_file(*pair, child, partial(retract, pair) if plan.markers else None)
             if not recursive and os.path.isdir(pair.target):
@@ -164,13 +152,6 @@ class Reads(Base):
                 file.flush()
                 if not await in_thread(partial(filecmp.cmp, file.name, lpath, shallow=False)):
                     await _before_change()
-
-
-def _write_marks(folder: Path, marker: ObjectStat) -> None:
-    """Keeps the marks of a checkpoint, such as that of a milestone, since a file has no user metadata."""
-    folder.mkdir(parents=True, exist_ok=True)
-    for name in Rules.missing_marks(dict(marker.metadata), os.listdir(folder)):
-        (folder / name).touch()
 
 
 @contextmanager

@@ -13,12 +13,11 @@ from fsspec import AbstractFileSystem
 from fsspec.asyn import sync
 from fsspec.callbacks import DEFAULT_CALLBACK
 
-from ..._checkpoints.by_url import _overwrites, _rules, _saves
-from ..._checkpoints.by_url._markers import Parts
+from ..._checkpoints import by_url
+from ..._checkpoints.by_url import Pair, Plan
 from ..._core.calls import complete, complete_async, in_thread
-from .. import _writing
 from .._callers import is_opening_file, is_torch, reported_to_trainer
-from .._plan import Pair, Plan, plan_put
+from .._plan import plan_put
 from .base import Base
 
 _SMALL_BYTES_MAX = 64 << 10
@@ -43,7 +42,7 @@ class Writes(Base):
             condition = plan.conditions.get(pair.target)
             await self._pipe_file(pair.source, values[pair.source], _condition=condition, **options)
 
-        await self._store(store, plan, lambda it: _overwrites.open_data(values[it]), options, at_once, self._intrans)
+        await self._store(store, plan, lambda it: by_url.open_data(values[it]), options, at_once, self._intrans)
         return [None] * len(values)
 
     async def _pipe_file(self, path: str, value: Any, mode: str = "overwrite", **options: Any) -> None:
@@ -51,7 +50,7 @@ class Writes(Base):
             await in_thread(partial(AbstractFileSystem.pipe_file, self, path, value, mode, **options))
         else:
             entry = await self._entry(path)
-            await complete_async(_writing.put(entry, value, self._put_options(options, mode == "create")))
+            await complete_async(by_url.put(entry, value, self._put_options(options, mode == "create")))
 
     async def _put(
         self,
@@ -71,8 +70,8 @@ class Writes(Base):
             callback.relative_update(1)
 
         watches = await self._watch_targets(plan)
-        await self._store(upload, plan, _overwrites.open_file, options, is_deferred=self._intrans)
-        await complete_async(_rules.warn_after_copy(watches))
+        await self._store(upload, plan, by_url.open_file, options, is_deferred=self._intrans)
+        await complete_async(by_url.warn_after_copy(watches))
 
     async def _put_file(
         self, lpath: str, rpath: str, mode: str = "overwrite", callback: Any = DEFAULT_CALLBACK, **options: Any
@@ -91,8 +90,7 @@ class Writes(Base):
         callback.set_size(size := os.path.getsize(lpath))
         put_options = self._put_options(options, mode == "create")
         entry = await self._entry(rpath)
-        parts = Parts(beside=plan.keys_beside(entry.path))
-        await complete_async(_writing.put_file(entry, lpath, put_options, plan.order, parts))
+        await complete_async(by_url.put_file(entry, lpath, put_options, plan))
         callback.relative_update(size)
 
     def makedirs(self, path: str, exist_ok: bool = False) -> None:
@@ -101,7 +99,7 @@ class Writes(Base):
             sync(self.loop, self._makedirs, path, exist_ok)
             # Each rank of a save calls this before it writes.
             if self._strip_protocol(path) and is_torch(self._caller) and not is_opening_file():
-                complete(_saves.begin(complete(self._locate(path))))
+                complete(by_url.begin_save(complete(self._locate(path))))
 
     async def _makedirs(self, path: str, exist_ok: bool = False) -> None:
         if self._strip_protocol(path):
