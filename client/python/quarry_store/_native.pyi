@@ -27,6 +27,7 @@ __all__ = [
     "Rules",
     "Run",
     "RunWatch",
+    "Save",
     "SharedMemory",
     "Value",
     "Weights",
