@@ -294,9 +294,6 @@ async fn mutated_control_requests_commit_nothing_unattested() {
     let reply: v1::PinReply = expect_reply(&shard, "/quarry.v1.Control/Pin", &pin).await;
     assert_eq!(reply.pin, None);
     let never = Some(v1::Ordinal { generation: 1, number: 1_000 });
-    let renew =
-        v1::RenewPinRequest { shard: SHARD, request: request(), owner: owner.clone(), pin: never, duration_ms: 500 };
-    send_mutants(&shard, "/quarry.v1.Control/RenewPin", &renew, &mut seed).await;
     let (pins, tally) = (Vec::from_iter(never), Some(v1::Tally { blocks: 2, hits: 1 }));
     let lookup = v1::LookupRequest {
         shard: SHARD,
@@ -316,15 +313,11 @@ async fn mutated_control_requests_commit_nothing_unattested() {
         accepts_runs: true,
         group_tag: Bytes::from_static(b"groups"),
     };
-    send_mutants(&shard, "/quarry.v1.Control/Lookup", &lookup, &mut seed).await;
     let lookups = v1::LookupShardsRequest { items: vec![lookup] };
     send_mutants(&shard, "/quarry.v1.Control/LookupShards", &lookups, &mut seed).await;
     let (renew, release) = (pins.clone(), pins);
-    let keep =
-        v1::KeepPinsRequest { shard: SHARD, namespace, owner: owner.clone(), pin_ms: 500, renew, release, tally };
+    let keep = v1::KeepPinsRequest { shard: SHARD, namespace, owner, pin_ms: 500, renew, release, tally };
     send_mutants(&shard, "/quarry.v1.Control/KeepPins", &keep, &mut seed).await;
-    let release = v1::ReleasePinRequest { shard: SHARD, owner, pin: never };
-    send_mutants(&shard, "/quarry.v1.Control/ReleasePin", &release, &mut seed).await;
     // The delete is conditional, so a mutant with another version deletes nothing.
     let delete = v1::DeleteRequest {
         shard: SHARD,
@@ -357,7 +350,8 @@ async fn mutated_control_requests_commit_nothing_unattested() {
         avoid: vec![77],
         seen,
     };
-    send_mutants(&shard, "/quarry.v1.Control/Grant", &grant, &mut seed).await;
+    let grant = v1::GrantWithRequest { grant: Some(grant), ..Default::default() };
+    send_mutants(&shard, "/quarry.v1.Durability/GrantWith", &grant, &mut seed).await;
     fixture.check().await;
 }
 
@@ -804,7 +798,7 @@ async fn unknown_method_returns_unimplemented() {
     for (member, method) in [
         (cluster.metas()[0], "/quarry.v1.Control/Nothing"),
         (cluster.data_nodes()[0], "/quarry.v1.DataNode/Nothing"),
-        (cluster.data_nodes()[0], "/quarry.v1.Control/Grant"),
+        (cluster.data_nodes()[0], "/quarry.v1.Durability/GrantWith"),
     ] {
         let channel = calls::channel(&cluster.address(member)).await.unwrap();
         let status = bare::call(channel, method, Bytes::new()).await.unwrap_err();

@@ -105,9 +105,8 @@ async fn retry_after_a_lost_reply_gets_the_same_outcome() {
         seen,
         ..Default::default()
     };
-    let (lost, first) = lose(&relays, "Grant", 2);
-    let reply =
-        retry_until_reply(async || calls::reply(calls::control(&meta).await?.grant(request.clone())).await).await;
+    let (lost, first) = lose(&relays, "GrantWith", 2);
+    let reply = retry_until_reply(async || calls::grant(calls::connect(&meta).await?, request.clone()).await).await;
     assert!(lost.load(Ordering::SeqCst) >= 3);
     let kept = first.lock().unwrap().take().unwrap();
     let kept = <v1::GrantReply as prost::Message>::decode(kept).unwrap();

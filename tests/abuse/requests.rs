@@ -250,7 +250,7 @@ async fn a_million_entries_are_refused_whether_they_fit_in_a_message_or_not() {
             assert!(typed, "{method}: {status:?}");
         }
         let huge = Bytes::from(vec![0; MESSAGE_BYTES_MAX + 1]);
-        for (address, method) in [(&node, "/quarry.v1.DataNode/Commit"), (&leader, "/quarry.v1.Control/Grant")] {
+        for (address, method) in [(&node, "/quarry.v1.DataNode/Commit"), (&leader, "/quarry.v1.Durability/GrantWith")] {
             let channel = calls::channel(address).await.unwrap();
             let result = timeout(TIMEOUT, bare::call(channel, method, huge.clone())).await.unwrap();
             let refused = Refusal::from_status(&result.unwrap_err());

@@ -174,19 +174,14 @@ async fn a_limited_client_cannot_use_the_grants_and_pins_of_a_namesake() {
     let commit = v1::CommitRequest { grant, writer: id.clone(), ..Default::default() };
     let close = v1::CloseRequest { grant, writer: id.clone(), drained: false };
     let seal = v1::SealRequest { grant, writer: id.clone(), ..Default::default() };
-    let renew = v1::RenewPinRequest { shard: SHARD, owner: id.clone(), ..Default::default() };
     let lookup = v1::LookupRequest { shard: SHARD, namespace, owner: id.clone(), ..Default::default() };
-    let keep = v1::KeepPinsRequest { shard: SHARD, namespace, owner: id.clone(), ..Default::default() };
-    let release = v1::ReleasePinRequest { shard: SHARD, owner: id, pin: None };
+    let keep = v1::KeepPinsRequest { shard: SHARD, namespace, owner: id, ..Default::default() };
     let refusals = [
         forbidden(calls::reply(data.arm(arm)).await),
         forbidden(calls::reply(data.commit(commit)).await),
         forbidden(calls::reply(data.close(close)).await),
         forbidden(calls::reply(meta.seal(seal)).await),
-        forbidden(calls::reply(meta.renew_pin(renew)).await),
-        forbidden(calls::reply(meta.release_pin(release)).await),
-        forbidden(calls::reply(meta.lookup_shards(v1::LookupShardsRequest { items: vec![lookup.clone()] })).await),
-        forbidden(calls::reply(meta.lookup(lookup)).await),
+        forbidden(calls::reply(meta.lookup_shards(v1::LookupShardsRequest { items: vec![lookup] })).await),
         forbidden(calls::reply(meta.keep_pins(keep)).await),
     ];
     assert!(refusals.iter().all(|it| it.expected[0].contains(&owner.id.to_string())), "{refusals:?}");

@@ -3,8 +3,7 @@
 //! `recorded/record.py` makes the archives with each release's own programs, and describes them.
 
 use quarry_client::{
-    Client, Cluster, DigestKind, NamespaceChange, NamespaceSpec, ObjectKey, Objects, ObjectsSpec, Options, Unuploaded,
-    UploadState,
+    Client, Cluster, NamespaceChange, NamespaceSpec, ObjectKey, Objects, Options, Unuploaded, UploadState,
     weights::{Slice, Tensor},
 };
 use quarry_local::{LocalCluster, Member, PanicCheck, Signal};
@@ -306,21 +305,4 @@ async fn what_release_0_4_0_stored_opens_whole() {
 #[tokio::test]
 async fn what_release_0_5_0_stored_opens_whole() {
     assert_opens_whole(Recorded::open("0.5.0").await).await;
-}
-
-#[tokio::test]
-async fn a_computed_md5_is_stored_only_after_the_upgrade_is_finished() {
-    let mut recorded = Recorded::open("0.4.0").await;
-    recorded.cluster.start(TIMEOUT).await.unwrap();
-    recorded.cluster.wait_recovered(TIMEOUT).await.unwrap();
-    let file = Cluster::from_file(recorded.cluster.cluster_file()).unwrap();
-    let client = Client::connect(file, Options { timeout: TIMEOUT, ..Options::default() }).await.unwrap();
-    let objects = client.create_objects(ObjectsSpec::new("sums")).await.unwrap();
-    let stat = objects.put("key", "data").await.unwrap();
-    assert!(!objects.store_md5(&stat, [1; 16]).await.unwrap());
-
-    recorded.connect().await;
-    assert!(objects.store_md5(&stat, [2; 16]).await.unwrap());
-    let digests = objects.stat("key").await.unwrap().unwrap().digests;
-    assert_eq!(digests.get(DigestKind::ComputedMd5), Some(&[2; 16][..]));
 }

@@ -162,7 +162,6 @@ impl Scene {
             ttl_ms: 30_000,
             ..Default::default()
         };
-        listener.make("Grant", request().await).await;
         let with = v1::GrantWithRequest { grant: Some(request().await), ..Default::default() };
         listener.make("GrantWith", with).await;
         let pages = Some(v1::GrantRequest { namespace: self.objects.0, ..request().await });
@@ -214,15 +213,10 @@ impl Scene {
             seen: None,
         };
         let pin = listener.call::<v1::PinReply>("Pin", pin).await.pin;
-        let request = Some(raw.request().await);
-        listener
-            .make("RenewPin", v1::RenewPinRequest { shard, request, owner: owner.clone(), pin, duration_ms: 30_000 })
-            .await;
         let renew = pin.into_iter().collect();
         let keep =
             v1::KeepPinsRequest { shard, namespace, owner: owner.clone(), pin_ms: 30_000, renew, ..Default::default() };
         listener.make("KeepPins", keep).await;
-        listener.make("ReleasePin", v1::ReleasePinRequest { shard, owner: owner.clone(), pin }).await;
         let lookup = v1::LookupRequest {
             shard,
             namespace,
@@ -232,7 +226,6 @@ impl Scene {
             lease_ms: 1000,
             ..Default::default()
         };
-        listener.make("Lookup", lookup.clone()).await;
         listener.make("LookupShards", v1::LookupShardsRequest { items: vec![lookup] }).await;
         let name = "model".to_owned();
         listener
@@ -289,7 +282,7 @@ impl Scene {
             .await;
         listener.make("PublishObjects", v1::PublishObjectsRequest { items: vec![publish(&batched)] }).await;
 
-        let list = v1::ListRequest { shard, namespace, limit: 100, all_keys: true, ..Default::default() };
+        let list = v1::ListRequest { shard, namespace, limit: 100, ..Default::default() };
         listener.make("OpenObject", open(&parted, true).await).await;
         let begin = v1::BeginPartRequest { session: Some(parted.clone()), pages: 1 };
         let first_page = listener.call::<v1::BeginPartReply>("BeginPart", begin).await.first_page.unwrap();

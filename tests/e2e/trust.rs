@@ -188,9 +188,7 @@ async fn each_role_may_make_only_its_own_calls() {
     let status = async |calls: Connection| {
         calls::reply(v1::admin_client::AdminClient::new(calls).status(v1::StatusRequest {})).await
     };
-    let grant = async |calls: Connection| {
-        calls::reply(v1::control_client::ControlClient::new(calls).grant(v1::GrantRequest::default())).await
-    };
+    let grant = async |calls: Connection| calls::grant(calls, v1::GrantRequest::default()).await;
     let heartbeat = async |calls: Connection, node: u64| {
         let beat = v1::HeartbeatRequest { node, ..Default::default() };
         calls::reply(v1::registry_client::RegistryClient::new(calls).heartbeat(beat)).await

@@ -141,12 +141,7 @@ async fn meta_nodes_refuse_malformed_requests() {
         v1::GrantRequest { request: Some(v1::RequestId { applied_ms: u64::MAX, ..request }), ..good.clone() },
     ];
     for request in bad {
-        let result = at_leader(&metas, |mut control| {
-            let request = request.clone();
-            async move { calls::reply(control.grant(request)).await }
-        })
-        .await;
-        let refused = refusal(result);
+        let refused = refusal(calls::grant_at_leader(&metas, &request).await);
         let typed = matches!(refused, Refusal::Malformed(_) | Refusal::TooLarge(_) | Refusal::WrongShard(_));
         assert!(typed, "{request:?}: {refused:?}");
     }
@@ -247,7 +242,7 @@ async fn every_method_refuses_a_message_of_the_wrong_type() {
     let (meta, data) = server_addresses(&cluster);
     let meta_methods = [
         "/quarry.v1.Control/CreateNamespace",
-        "/quarry.v1.Control/Grant",
+        "/quarry.v1.Durability/GrantWith",
         "/quarry.v1.Control/Publish",
         "/quarry.v1.Control/Seal",
         "/quarry.v1.Control/Delete",
@@ -295,7 +290,7 @@ async fn a_follower_names_the_leader() {
     let raw = cluster.raw().await;
     let leader = cluster.leader(1, calls::CALL_TIMEOUT).await.unwrap();
     let follower = cluster.metas().into_iter().find(|meta| *meta != leader).unwrap();
-    let mut control = calls::control(&cluster.address(follower)).await.unwrap();
+    let connection = calls::connect(&cluster.address(follower)).await.unwrap();
     let request = v1::GrantRequest {
         shard: 1,
         request: Some(raw.request().await),
@@ -307,9 +302,11 @@ async fn a_follower_names_the_leader() {
     };
     // The follower may not have learned of the transfer that ends the bootstrap.
     let expected = (1, leader.node().0, cluster.address(leader));
-    soon("the follower names the leader", async || match refusal(calls::reply(control.grant(request.clone())).await) {
-        Refusal::NotLeader(it) => ((it.group, it.leader, it.address) == expected).then_some(()),
-        other => panic!("{other:?}"),
+    soon("the follower names the leader", async || {
+        match refusal(calls::grant(connection.clone(), request.clone()).await) {
+            Refusal::NotLeader(it) => ((it.group, it.leader, it.address) == expected).then_some(()),
+            other => panic!("{other:?}"),
+        }
     })
     .await;
 }

@@ -129,12 +129,9 @@ macro_rules! forwarded {
 
 forwarded! {
     create_namespace: v1::CreateNamespaceRequest => v1::CreateNamespaceReply;
-    grant: v1::GrantRequest => v1::GrantReply;
     publish: v1::PublishRequest => v1::PublishReply;
     seal: v1::SealRequest => v1::SealReply;
     delete: v1::DeleteRequest => v1::DeleteReply;
-    renew_pin: v1::RenewPinRequest => v1::RenewPinReply;
-    release_pin: v1::ReleasePinRequest => v1::ReleasePinReply;
     exists: v1::ExistsRequest => v1::ExistsReply;
     list: v1::ListRequest => v1::ListReply;
 }

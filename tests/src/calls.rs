@@ -126,8 +126,20 @@ pub async fn connect(address: &str) -> CallResult<Connection> {
 /// # Errors
 /// If the connection fails.
 pub async fn control(address: &str) -> CallResult<v1::control_client::ControlClient<Connection>> {
-    let client = v1::control_client::ControlClient::new(connect(address).await?);
-    Ok(client.max_decoding_message_size(MESSAGE_BYTES_MAX))
+    Ok(control_client(connect(address).await?))
+}
+
+fn control_client(connection: Connection) -> v1::control_client::ControlClient<Connection> {
+    v1::control_client::ControlClient::new(connection).max_decoding_message_size(MESSAGE_BYTES_MAX)
+}
+
+/// Requests a slab without options from a meta node.
+///
+/// # Errors
+/// If the call fails.
+pub async fn grant(connection: Connection, request: v1::GrantRequest) -> CallResult<v1::GrantReply> {
+    let request = v1::GrantWithRequest { grant: Some(request), ..Default::default() };
+    reply(v1::durability_client::DurabilityClient::new(connection).grant_with(request)).await
 }
 
 /// The DataNode service at `address`.
@@ -189,12 +201,27 @@ pub async fn at_leader<T, F: Future<Output = CallResult<T>>>(
     metas: &[String],
     mut call: impl FnMut(v1::control_client::ControlClient<Connection>) -> F,
 ) -> CallResult<T> {
+    try_in_turn(metas, |connection| call(control_client(connection))).await
+}
+
+/// Like [`at_leader`], for a [`grant`].
+///
+/// # Errors
+/// As [`at_leader`].
+pub async fn grant_at_leader(metas: &[String], request: &v1::GrantRequest) -> CallResult<v1::GrantReply> {
+    try_in_turn(metas, |connection| grant(connection, request.clone())).await
+}
+
+async fn try_in_turn<T, F: Future<Output = CallResult<T>>>(
+    metas: &[String],
+    mut call: impl FnMut(Connection) -> F,
+) -> CallResult<T> {
     let until = Instant::now() + TIMEOUT;
     loop {
         let mut last = None;
         for meta in metas {
-            let result = match control(meta).await {
-                Ok(client) => call(client).await,
+            let result = match connect(meta).await {
+                Ok(connection) => call(connection).await,
                 Err(failure) => Err(failure),
             };
             match result {

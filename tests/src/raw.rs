@@ -161,11 +161,7 @@ impl RawWriter {
     pub async fn grant(&self, params: &GrantParams) -> CallResult<Granted> {
         let (request, seen) = self.request_and_seen().await;
         let request = self.messages().grant(params, request, seen);
-        let reply = at_leader(&self.metas, |mut control| {
-            let request = request.clone();
-            async move { calls::reply(control.grant(request)).await }
-        })
-        .await?;
+        let reply = calls::grant_at_leader(&self.metas, &request).await?;
         let grant = Signed::<Grant>::decode(&reply.grant).expect("the grant decodes").statement;
         Ok(Granted { grant, bytes: reply.grant })
     }

@@ -43,7 +43,7 @@ pub enum Delivery {
     Changed(Bytes),
 }
 
-/// Chooses the delivery of a reply from its method name (such as `Grant`) and its body.
+/// Chooses the delivery of a reply from its method name (such as `Arm`) and its body.
 pub type ReplyFilter = dyn Fn(&str, &Bytes) -> Delivery + Send + Sync;
 
 /// A relay in front of each process of a cluster.

@@ -127,8 +127,8 @@ pub const READER_TTL: Duration = Duration::from_secs(15);
 // One reply lists all readers of a head. An entry has at most 32 further bytes.
 const _: () =
     assert!(READERS_PER_NAMESPACE_MAX * (SERVER_NAME_BYTES_MAX + READER_ERROR_BYTES_MAX + 32) < MESSAGE_BYTES_MAX);
-/// The oldest protocol version that this build supports. Every release up to 0.4.0 has only version 1.
-pub const PROTOCOL_MIN: u32 = 1;
+/// The oldest protocol version that this build supports. Release 0.5.0 is the first with version 2.
+pub const PROTOCOL_MIN: u32 = 2;
 /// The newest protocol version that this build supports.
 pub const PROTOCOL_MAX: u32 = 2;
 

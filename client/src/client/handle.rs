@@ -106,7 +106,7 @@ impl Client {
     /// that of a [cache](NamespaceSpec::cache), and needs a quota.
     ///
     /// # Errors
-    /// As for [`create_namespace`](Self::create_namespace), and [`NamespaceError::UpgradeUnfinished`].
+    /// As for [`create_namespace`](Self::create_namespace).
     pub async fn create_memory_namespace(&self, spec: NamespaceSpec) -> Result<Namespace, NamespaceError> {
         if spec.class == Class::Durable {
             let [field, expected, found] = ["the class", "memory or durable", "both"].map(str::to_owned);

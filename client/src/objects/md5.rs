@@ -10,12 +10,10 @@ impl Objects {
     /// [`ComputedMd5`](crate::DigestKind::ComputedMd5). Does nothing if that version has one already, is gone, or has no
     /// manifest in the cluster. Quarry does not verify the sum.
     ///
-    /// Returns false if the cluster cannot store it before `finish-upgrade`.
-    ///
     /// # Errors
     /// [`ObjectError::Call`] if the shard does not answer, or the client may not write.
-    pub async fn store_md5(&self, stat: &ObjectStat, md5: [u8; 16]) -> Result<bool, ObjectError> {
-        let Some(version) = stat.version else { return Ok(true) };
+    pub async fn store_md5(&self, stat: &ObjectStat, md5: [u8; 16]) -> Result<(), ObjectError> {
+        let Some(version) = stat.version else { return Ok(()) };
         let object = &PutSession { shards: self.shards(), key: stat.key.clone(), version };
         self.call("store_md5", async {
             let deadline = self.limit()?.step();
@@ -23,7 +21,8 @@ impl Objects {
                 let request = v1::StoreMd5Request { object: Some(object.message(shard)), md5: Bytes::from_owner(md5) };
                 object.shards.control().call_leader(shard.0, rpc::store_md5(&request), deadline).await
             };
-            Ok(!object.shards.routed(&object.key, call).await?.needs_upgrade)
+            object.shards.routed(&object.key, call).await?;
+            Ok(())
         })
         .await
     }

@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     boxed,
-    error::{CallError, NamespaceError},
+    error::CallError,
     limits::{TimeLimit, poll_pause},
 };
 use futures::{StreamExt as _, future::join_all, stream};
@@ -206,9 +206,6 @@ impl Wait {
         self.result = match stat.state {
             Some(UploadState::Uploaded) => Some(Ok(stat.clone())),
             Some(UploadState::Pending | UploadState::Manual | UploadState::Uploading) => None,
-            Some(UploadState::Never) if self.start == Query::PersistNever => {
-                Some(Err(ObjectError::Namespace(NamespaceError::UpgradeUnfinished)))
-            }
             _ => Some(Err(ObjectError::NotUploaded { stat: Box::new(stat.clone()) })),
         };
         self.seen = Some(stat);

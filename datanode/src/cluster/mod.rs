@@ -9,4 +9,3 @@ pub(crate) mod names;
 pub(crate) mod registration;
 pub(crate) mod revoked;
 pub(crate) mod view;
-mod withholding;

@@ -3,11 +3,11 @@
 //! Changes are accepted from any meta node, because the root signs certificates and revocations and the generation is
 //! monotonic.
 
-use crate::cluster::{names::Names, withholding::Withholding};
+use crate::cluster::names::Names;
 use parking_lot::RwLock;
 use quarry_cluster::ClusterView;
 use quarry_proto::v1;
-use quarry_trust::{Caller, Trust};
+use quarry_trust::Trust;
 use quarry_wire::{
     certificate::{Certificate, Revocations},
     ids::{CertificateSerial, ClusterUuid, FeedNumber, Generation, NamespaceId, NodeId},
@@ -22,7 +22,6 @@ pub(crate) struct NodeView {
     signer: RwLock<Signer>,
     known: RwLock<ClusterView>,
     names: RwLock<Names>,
-    withholding: RwLock<Withholding>,
     namespace_changed: Notify,
     revocations_changed: Notify,
 }
@@ -46,7 +45,6 @@ impl NodeView {
             signer: RwLock::new(Signer { key, certificate: certificate.clone() }),
             known: RwLock::new(ClusterView::new(keyring, trust)),
             names: RwLock::default(),
-            withholding: RwLock::default(),
             namespace_changed: Notify::new(),
             revocations_changed: Notify::new(),
         })
@@ -77,22 +75,6 @@ impl NodeView {
     /// Records a generation. Returns false if it is stale.
     pub(crate) fn see_generation(&self, generation: Generation) -> bool {
         self.known.write().see_generation(generation).is_ge()
-    }
-
-    /// Whether limited clients must get no read key. Ask after reading the key: the rotation that follows a change
-    /// could otherwise come in between.
-    pub(crate) fn withholds_keys(&self) -> bool {
-        self.withholding.read().is_on()
-    }
-
-    /// Whether `caller` must get no read key. As with [`NodeView::withholds_keys`], ask after reading the key.
-    pub(crate) fn withholds_keys_from(&self, caller: &Caller) -> bool {
-        !caller.reads_everything() && self.withholds_keys()
-    }
-
-    /// Records what a meta node reports. Returns whether [`NodeView::withholds_keys`] has turned true.
-    pub(crate) fn see_withholding(&self, generation: Generation, withholds_keys: bool) -> bool {
-        self.withholding.write().see(generation, withholds_keys)
     }
 
     /// The serial of this node's certificate, if it is revoked. Peers then reject all of the node's signatures.

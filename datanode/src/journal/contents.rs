@@ -89,8 +89,6 @@ pub struct Contents {
 pub(crate) struct State {
     pub(crate) index: Index,
     pub(crate) is_blank: bool,
-    /// Whether new records get block sums.
-    pub(crate) has_block_sums: bool,
     /// Pages whose damage is not on disk yet.
     pub(crate) unrecorded: BTreeSet<PageName>,
     pub(crate) failure: Option<String>,
@@ -198,19 +196,10 @@ impl Contents {
         usage
     }
 
-    /// Chooses whether new records get block sums. At first they do not.
-    pub(crate) fn set_block_sums(&self, has_block_sums: bool) {
-        self.state.lock().has_block_sums = has_block_sums;
-    }
-
-    pub(crate) fn has_block_sums(&self) -> bool {
-        self.state.lock().has_block_sums
-    }
-
     /// An empty batch in the format of new records, with room for `bytes` of them.
     pub(crate) fn batch(&self, bytes: u64) -> Batch {
         let key = self.keys.as_ref().map(|keys| keys.current());
-        Batch::new(&self.pool, bytes, key).with_block_sums(self.has_block_sums())
+        Batch::new(&self.pool, bytes, key)
     }
 
     /// The format of new records.

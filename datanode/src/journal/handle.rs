@@ -177,11 +177,6 @@ impl Journal {
         self.read_with(read).await.ok()?
     }
 
-    /// See [`Contents::set_block_sums`].
-    pub(crate) fn set_block_sums(&self, has_block_sums: bool) {
-        self.contents.set_block_sums(has_block_sums);
-    }
-
     /// Looks up the position of `page`, if the journal has it intact.
     pub(crate) fn locate(&self, page: &Page) -> Option<Located> {
         let entry = self.contents.entry(&page.name).filter(|entry| entry.page == *page)?;

@@ -187,7 +187,6 @@ impl Registrar {
         if !self.cluster.see_generation(Generation(reply.generation)) {
             return Err("a meta node replied with a stale generation".to_owned());
         }
-        self.cluster.see_withholding(Generation(reply.generation), reply.withholds_keys);
         let incarnation = convert::required("incarnation", reply.incarnation).map_err(|error| error.to_string())?;
         let begun = self.store.begin(region, Incarnation::from(incarnation)).await;
         begun.map(|record| self.cluster.view().sign(record)).map_err(|error| error.to_string())

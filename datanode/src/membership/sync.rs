@@ -71,15 +71,6 @@ impl ClusterSync {
         current
     }
 
-    /// Records whether the cluster withholds read keys from limited clients. When it begins to, they still have the
-    /// present keys, so these are rotated. The new records follow the upgrade in the directory's log, so no meta node has
-    /// them while it still gives out keys.
-    pub(crate) fn see_withholding(&self, generation: Generation, withholds_keys: bool) {
-        if self.view.see_withholding(generation, withholds_keys) {
-            self.store.request_rotations(self.store.regions(), "the upgrade is finished");
-        }
-    }
-
     /// Verifies a statement. On an unknown certificate or a newer generation, refreshes the view and retries once.
     pub(crate) async fn verify<S: Statement + Clone>(
         &self,

@@ -40,7 +40,7 @@ use std::{
     time::Duration,
 };
 use tokio::{
-    sync::{Notify, oneshot, watch},
+    sync::{Notify, watch},
     time::{Instant, MissedTickBehavior, interval, timeout_at},
 };
 
@@ -369,22 +369,6 @@ impl Store {
         self.void(&old, None);
     }
 
-    /// Requests new read keys for `regions`. The rotations go on if the caller drops the receivers.
-    pub(crate) fn request_rotations<'a>(
-        &self,
-        regions: impl IntoIterator<Item = &'a RegionHandle>,
-        why: &str,
-    ) -> Vec<(RegionId, oneshot::Receiver<Rotated>)> {
-        let mut done = Vec::new();
-        for region in regions {
-            tracing::info!(region = %region.id, why, "read key rotation requested");
-            done.push((region.id, region.rotations.request()));
-        }
-        // Wake the tasks only after all requests are queued, so that the shared endpoints close only once.
-        self.wake_regions();
-        done
-    }
-
     /// Requests new read keys and waits until the directory has stored their records.
     pub(crate) async fn rotate_read_keys(
         &self,
@@ -398,7 +382,13 @@ impl Store {
             let expected = format_args!("0 to {}", self.regions.len() - 1);
             return Err(Refusal::malformed("region", expected, request.region.unwrap_or_default()));
         }
-        let done = self.request_rotations(handles, &request.why);
+        let mut done = Vec::new();
+        for region in handles {
+            tracing::info!(region = %region.id, why = request.why, "read key rotation requested");
+            done.push((region.id, region.rotations.request()));
+        }
+        // Wake the tasks only after all requests are queued, so that the shared endpoints close only once.
+        self.wake_regions();
         let mut regions = Vec::with_capacity(done.len());
         for (region, done) in done {
             let Ok(Ok(Rotated { incarnation, epoch })) = timeout_at(deadline, done).await else {

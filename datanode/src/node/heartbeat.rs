@@ -179,11 +179,8 @@ impl Heartbeats {
             )));
         }
         self.record_reply(address, Membership::Accepted);
-        self.cluster.see_withholding(Generation(reply.generation), reply.withholds_keys);
         self.cluster.metas().learn_leaders(&reply.groups);
         upkeep::record_reply(&self.journal, &reply);
-        // Both begin with state version 13. Until then, the journal writes exactly what the previous release does.
-        self.journal.set_block_sums(self.cluster.view().withholds_keys());
         if let Some(tier) = &self.tier {
             tier.record_reply(&reply);
         }

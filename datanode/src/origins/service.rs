@@ -16,7 +16,7 @@ use super::{
 use crate::{
     calls::deadlines::call_deadline,
     membership::sync::ClusterSync,
-    staging::{KeyCheck, Staging},
+    staging::{Staging, restrict_to_stream},
 };
 use futures::{StreamExt as _, stream};
 use quarry_origin::Settings;
@@ -24,6 +24,7 @@ use quarry_proto::{
     services::Origins,
     v1::{self, stage_part_reply::Outcome},
 };
+use quarry_trust::Caller;
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
@@ -32,7 +33,6 @@ type Reply<T> = Result<Response<T>, Status>;
 
 /// The `Origins` service.
 pub(crate) struct OriginService {
-    cluster: Arc<ClusterSync>,
     namespaces: Arc<Namespaces>,
     inspector: Inspector,
     create_once: CreateOnceChecks,
@@ -56,7 +56,6 @@ impl OriginService {
         let uploads = TransferMemory::of(config.uploads);
         let settings = Arc::new(Settings::new(config.folder.clone()));
         Self {
-            cluster: Arc::clone(&cluster),
             inspector: Inspector::new(Arc::clone(&settings)),
             create_once: CreateOnceChecks::default(),
             namespaces: Arc::new(Namespaces::new(cluster, config, settings)),
@@ -87,12 +86,11 @@ impl Origins for OriginService {
 
     async fn read_origin(&self, request: Request<v1::ReadOriginRequest>) -> Reply<PageStream> {
         let deadline = call_deadline(request.metadata());
-        let check = KeyCheck::new(&self.cluster, &request);
+        let caller = Caller::of(request.extensions());
         let host = quarry_trust::remote_host(&request);
         let mut request = request.into_inner();
-        check.restrict(&mut request.options);
+        restrict_to_stream(&mut request.options, &caller);
         let result = self.read_through.read(&self.namespaces, request, host, deadline).await;
-        let result = result.map(|parts| check.guard(parts, |part| part.staged.is_some()));
         respond(result, |failure| stream::iter([Ok(v1::OriginPagePart { failure, ..Default::default() })]).boxed())
     }
 

@@ -28,7 +28,7 @@ use crate::{
     },
     origins::OriginService,
     service::probe::DataProbe,
-    staging::{KeyCheck, Staging},
+    staging::{Staging, restrict_to_stream},
     tier::calls::TierCalls,
 };
 use quarry_proto::{
@@ -162,11 +162,9 @@ async fn report_health(store: Arc<Store>, health: HealthReporter, drain: Cancell
     }
 }
 
-impl Service {
-    /// Whether the caller must get no read key. Ask after the keys were read.
-    fn withholds_keys<T>(&self, request: &Request<T>) -> bool {
-        self.cluster.view().withholds_keys_from(&Caller::of(request.extensions()))
-    }
+/// Whether the caller must get no read key.
+fn withholds_keys<T>(request: &Request<T>) -> bool {
+    !Caller::of(request.extensions()).reads_everything()
 }
 
 impl DataNode for Service {
@@ -258,7 +256,7 @@ impl DataNode for Service {
         drop(holdings);
         let mut reply = v1::RegionRecordReply { incarnation: incarnation.map(Into::into), ..Default::default() };
         match record {
-            Some(record) if self.withholds_keys(&request) => reply.keyless_record = Some((&record.statement).into()),
+            Some(record) if withholds_keys(&request) => reply.keyless_record = Some((&record.statement).into()),
             Some(record) => reply.record = record.encode().into(),
             None => {}
         }
@@ -300,7 +298,7 @@ impl DataNode for Service {
         request: Request<v1::NodeStatusRequest>,
     ) -> Result<Response<v1::NodeStatusReply>, Status> {
         let mut status = self.probe.status();
-        if self.withholds_keys(&request) {
+        if withholds_keys(&request) {
             status.keyless_records = records::withhold_keys(&mut status.records);
         }
         Ok(Response::new(status))
@@ -312,7 +310,7 @@ impl Stripes for Service {
         &self,
         request: Request<v1::OpenStripesRequest>,
     ) -> Result<Response<v1::OpenStripesReply>, Status> {
-        if self.withholds_keys(&request) {
+        if withholds_keys(&request) {
             return Ok(Response::new(v1::OpenStripesReply::default()));
         }
         let v1::OpenStripesRequest { region, stripes, rail } = request.into_inner();
@@ -335,7 +333,7 @@ impl Fabric for Service {
         let invite = || rails.local_path.invite(&Caller::of(request.extensions()));
         let local_path = if request.get_ref().wants_local_path { Some(invite()) } else { None };
         let mut rails = self.store.describe_rails();
-        if self.withholds_keys(&request) {
+        if withholds_keys(&request) {
             rails.iter_mut().for_each(|rail| rail.readers.clear());
         }
         Ok(Response::new(v1::DescribeFabricReply { settings, rails, probe_target, local_path }))
@@ -396,12 +394,12 @@ impl Replenish for Service {
 impl services::Journal for Service {
     async fn read_page(&self, request: Request<v1::ReadPageRequest>) -> Result<Response<PageStream>, Status> {
         let deadline = call_deadline(request.metadata());
-        let check = KeyCheck::new(&self.cluster, &request);
+        let caller = Caller::of(request.extensions());
         let host = quarry_trust::remote_host(&request);
         let mut request = request.into_inner();
-        check.restrict(&mut request.options);
+        restrict_to_stream(&mut request.options, &caller);
         let parts = self.page_reader.stream(request, Requester::Client, host, deadline).await?;
-        Ok(Response::new(check.guard(parts, |part| part.staged.is_some())))
+        Ok(Response::new(parts))
     }
 
     async fn release_tickets(

@@ -18,5 +18,5 @@ mod table;
 mod turns;
 
 pub(crate) use area::PageKey;
-pub(crate) use keyless::KeyCheck;
+pub(crate) use keyless::restrict_to_stream;
 pub(crate) use reads::{Delivery, ReadPlan, Staging};

@@ -173,28 +173,6 @@ async fn read_keys_rotate_on_schedule() {
 }
 
 #[tokio::test]
-async fn read_keys_rotate_once_when_the_upgrade_is_finished() {
-    let meta = FakeMeta::start().await;
-    meta.state.lock().is_upgrading = true;
-    let a = node(&meta, 10).await;
-    let old = meta.record(a.id);
-    meta.state.lock().is_upgrading = false;
-    let later = node(&meta, 11).await;
-    until("the key was changed", async || meta.record(a.id).epoch > old.epoch).await;
-    assert_key_invalid(&old, &meta.record(a.id)).await;
-    // A meta node that lags reports the earlier version again.
-    for is_upgrading in [true, false] {
-        meta.state.lock().is_upgrading = is_upgrading;
-        for node in [&a, &later] {
-            let heartbeats = || meta.state.lock().heartbeats.get(&node.id).copied().unwrap_or(0);
-            let before = heartbeats();
-            until("the node has heard it", async || heartbeats() > before + 2).await;
-        }
-    }
-    assert_eq!([&a, &later].map(|node| meta.record(node.id).epoch), [RegionEpoch(2), RegionEpoch(1)]);
-}
-
-#[tokio::test]
 async fn rotation_refuses_unknown_regions_and_long_reasons() {
     let meta = FakeMeta::start().await;
     let a = node(&meta, 10).await;

@@ -152,8 +152,6 @@ pub(crate) struct FakeMetaState {
     /// Refuses every heartbeat as coming from a forgotten node.
     pub(crate) reports_forgotten: bool,
     pub(crate) rejects_records: bool,
-    /// Whether the cluster has the state version of release 0.4.0, in which limited clients get read keys.
-    pub(crate) is_upgrading: bool,
     incarnations: BTreeMap<RegionId, (Incarnation, Bytes)>,
     nodes: BTreeMap<NodeId, String>,
     certificates: Vec<Signed<Certificate>>,
@@ -401,7 +399,7 @@ impl Registry for FakeMetaService {
             incarnation: Some(incarnation.into()),
             cluster: Bytes::copy_from_slice(&CLUSTER.0),
             generation: state.generation,
-            withholds_keys: !state.is_upgrading,
+            withholds_keys: true,
         }))
     }
     async fn record_region(&self, request: Request<v1::RecordRegionRequest>) -> Reply<v1::RecordRegionReply> {
@@ -505,7 +503,7 @@ impl Registry for FakeMetaService {
             spilled: Vec::new(),
             disk_usage: None,
             usual_pace: None,
-            withholds_keys: !state.is_upgrading,
+            withholds_keys: true,
         }))
     }
 }

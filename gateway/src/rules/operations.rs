@@ -5,7 +5,6 @@
 use super::{
     digests::Algorithm,
     errors::{invalid, unsupported},
-    options::TTL_OF_0_4,
     query::Query,
 };
 use crate::keys::Role::{self, Admin, Reader, Writer};
@@ -88,11 +87,11 @@ static OPERATIONS: [Operation; 30] = [
     of("HeadObject", Reader, READ, &[READ_IF]),
     of("GetObjectAttributes", Reader, "attributes versionId", &[ATTRIBUTES]),
     of("GetObjectTagging", Reader, "tagging versionId", &[]),
-    of("PutObject", Writer, "", &[NEW, TTL_OF_0_4, PUBLISH, BODY, HOST, "x-quarry-after-length"]),
-    of("CopyObject", Writer, "", &[NEW, TTL_OF_0_4, PUBLISH, SOURCE, DIRECTIVES]),
+    of("PutObject", Writer, "", &[NEW, PUBLISH, BODY, HOST, "x-quarry-after-length"]),
+    of("CopyObject", Writer, "", &[NEW, PUBLISH, SOURCE, DIRECTIVES]),
     of("DeleteObject", Writer, "versionId", &["if-match x-amz-if-match-size x-amz-if-match-last-modified-time"]),
     of("DeleteObjects", Writer, "delete", &[]),
-    of("CreateMultipartUpload", Writer, "uploads", &[NEW, TTL_OF_0_4]),
+    of("CreateMultipartUpload", Writer, "uploads", &[NEW]),
     of("UploadPart", Writer, "uploadId partNumber", &[BODY]),
     of("UploadPartCopy", Writer, "uploadId partNumber", &[SOURCE, "x-amz-copy-source-range"]),
     of("CompleteMultipartUpload", Writer, "uploadId", &[PUBLISH, "x-amz-mp-object-size"]),

@@ -13,8 +13,6 @@ use s3s::S3Result;
 use std::{ops::Range, time::Duration};
 
 const WAIT_MAX: Duration = Duration::from_secs(24 * 3600);
-/// The name under which the Go client of release 0.4.0 sends `x-quarry-ttl-ms`. The next release deletes it.
-pub(super) const TTL_OF_0_4: &str = "x-quarry-hold-ms";
 
 /// The options of a put, without the names of a marker. The client checks their ranges.
 pub(crate) fn of_put(headers: &HeaderMap) -> S3Result<ObjectOptions> {
@@ -30,17 +28,13 @@ pub(crate) fn of_put(headers: &HeaderMap) -> S3Result<ObjectOptions> {
             _ => return Err(invalid("x-quarry-upload must be auto, manual or never")),
         });
     }
-    if let Some(ms) = ttl_ms(headers)? {
+    if let Some(ms) = number(headers, "x-quarry-ttl-ms")? {
         options = options.ttl(Duration::from_millis(ms));
     }
     if let Some(wait) = wait(headers)? {
         options = options.wait_for_origin(wait);
     }
     Ok(options)
-}
-
-pub(crate) fn ttl_ms(headers: &HeaderMap) -> S3Result<Option<u64>> {
-    Ok(number(headers, "x-quarry-ttl-ms")?.or(number(headers, TTL_OF_0_4)?))
 }
 
 pub(crate) fn wait(headers: &HeaderMap) -> S3Result<Option<Duration>> {
@@ -72,11 +66,6 @@ pub(crate) fn has_any(headers: &HeaderMap) -> bool {
 mod tests {
     use super::*;
     use crate::rules::testing::{code, headers};
-
-    #[test]
-    fn the_ttl_of_the_previous_go_client_is_read() {
-        assert_eq!(ttl_ms(&headers(&[("x-quarry-hold-ms", "7")])).unwrap(), Some(7));
-    }
 
     #[test]
     fn an_invalid_option_is_refused_instead_of_dropped() {

@@ -83,7 +83,7 @@ impl Store {
         }
     }
 
-    /// Ends early if the cluster does not store a sum, as before `finish-upgrade` or with a reader's credentials.
+    /// Ends early if the cluster does not store a sum, as with a reader's credentials.
     async fn store_md5s(&self, objects: &Objects, listing_time: &mut Duration) -> Result<(), ObjectError> {
         let objects = objects.with_options(ObjectOptions::new().cluster_only(true));
         let mut after = None;
@@ -100,9 +100,8 @@ impl Store {
                 let Some(stat) = objects.stat(&listed.key).await?.filter(rclone::needs_md5) else { continue };
                 if stat.lost_page.is_none()
                     && let Ok(Some(md5)) = self.sums.get(&objects, &stat).await
-                    && !objects.store_md5(&stat, md5).await?
                 {
-                    return Ok(());
+                    objects.store_md5(&stat, md5).await?;
                 }
             }
 

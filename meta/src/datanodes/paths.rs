@@ -3,7 +3,7 @@
 //! A client's report only informs health and a metric, so a client cannot take a node out of service. A data node's
 //! report also keeps the two nodes out of one grant, because they could not commit it.
 //!
-//! The handlers of `ReportPaths` and `Heartbeat` record the reports. The status and the handler of `Grant` read them.
+//! The handlers of `ReportPaths` and `Heartbeat` record the reports. The status and the handler of `GrantWith` read them.
 
 use parking_lot::Mutex;
 use quarry_proto::v1::{self, PathFault};

@@ -5,8 +5,6 @@
 //! enters it, and then each shard on a command of its leader.
 //!
 //! A node that learns of an upgrade excludes older builds: its links refuse them, and they cannot open its folder.
-//! Data nodes of the previous release would give read keys to limited clients. They delay the upgrade while they are up,
-//! and are refused afterwards.
 
 use crate::{
     calls::refusals,
@@ -17,7 +15,6 @@ use crate::{
     replica::hosted::PROPOSAL_TIMEOUT,
 };
 use futures::future::join_all;
-use parking_lot::Mutex;
 use quarry_meta_state::{
     StateVersion,
     directory::{DirectoryCommand, MemberChange},
@@ -28,12 +25,8 @@ use quarry_proto::{
     v1::{self, node_refused::Reason},
 };
 use quarry_raft::{Host, Span, StateVersions};
-use quarry_wire::{ids::NodeId, limits::PROTOCOL_MAX};
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+use quarry_wire::ids::NodeId;
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::{
     sync::OnceCell,
     task::{JoinSet, spawn_blocking},
@@ -55,8 +48,6 @@ pub(crate) struct Upgrader {
     groups: Arc<Groups>,
     /// Set once this process has marked the folder for the newest version.
     marked: OnceCell<()>,
-    /// The data nodes whose last call came from the previous release.
-    old_data_nodes: Mutex<BTreeSet<NodeId>>,
 }
 
 impl Upgrader {
@@ -68,8 +59,7 @@ impl Upgrader {
         tasks: &mut JoinSet<()>,
     ) -> Arc<Self> {
         host.raise_proposed_version(in_use(&groups).number().into());
-        let upgrader =
-            Arc::new(Self { config, host, groups, marked: OnceCell::new(), old_data_nodes: Mutex::default() });
+        let upgrader = Arc::new(Self { config, host, groups, marked: OnceCell::new() });
         for index in 0..upgrader.groups.shards.len() {
             tasks.spawn(Arc::clone(&upgrader).follow_directory(index));
         }
@@ -81,33 +71,10 @@ impl Upgrader {
         self.groups.directory.leads()?;
         if !self.groups.directory.read(|state| state.has_entered(StateVersion::NEWEST)) {
             self.check_members(deadline).await?;
-            self.check_data_nodes()?;
             self.exclude_older_builds().await;
             self.groups.directory.propose(DirectoryCommand::ENTER_NEWEST, deadline).await?;
         }
         Ok(())
-    }
-
-    /// Notes the newest `protocol` version of a data node that registers or sends a heartbeat. Refuses one of the
-    /// previous release once the upgrade is finished.
-    pub(crate) fn admit_data_node(&self, node: NodeId, protocol: u32) -> Result<(), Refusal> {
-        if protocol >= PROTOCOL_MAX {
-            self.old_data_nodes.lock().remove(&node);
-        } else if self.groups.directory.read(|state| state.has_entered(StateVersion::NEWEST)) {
-            return Err(Refusal::malformed("data node", "release 0.5.0 or later (upgrade it)", "an older one"));
-        } else {
-            self.old_data_nodes.lock().insert(node);
-        }
-        Ok(())
-    }
-
-    fn check_data_nodes(&self) -> Result<(), Refusal> {
-        let mut old = self.old_data_nodes.lock().clone();
-        self.groups.directory.read(|state| old.retain(|node| state.regions_of(*node).any(|region| region.state.up)));
-        let Some(first) = old.first() else { return Ok(()) };
-        let names: Vec<String> = old.iter().map(|node| node.0.to_string()).collect();
-        let why = format!("these data nodes run an older release, so update them first: {}", names.join(", "));
-        Err(Refusal::node_refused(Reason::Unspecified, first.0, why))
     }
 
     /// Waits until the local replicas of all shards have the newest state version.

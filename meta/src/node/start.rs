@@ -215,7 +215,7 @@ impl MetaNode {
             settings: objects,
             groups: Arc::clone(&groups),
             liveness: Arc::clone(&liveness),
-            allocator: Arc::clone(&allocator),
+            allocator,
             origins,
             journals,
             keeps,
@@ -230,16 +230,9 @@ impl MetaNode {
             reads,
             Arc::clone(&groups),
             Arc::clone(&liveness),
-            allocator,
         );
-        let registry = RegistryService::new(
-            Arc::clone(&gate),
-            Arc::clone(&config),
-            host.clone(),
-            Arc::clone(&groups),
-            liveness,
-            Arc::clone(&upgrader),
-        );
+        let registry =
+            RegistryService::new(Arc::clone(&gate), Arc::clone(&config), host.clone(), Arc::clone(&groups), liveness);
         let admin = AdminService::new(
             Arc::clone(&gate),
             Arc::clone(&config),
@@ -253,7 +246,7 @@ impl MetaNode {
         let stop = CancellationToken::new();
         let policy = config.trust.listener_policy(config.limits);
         let telemetry = Telemetry::new(config.wall.now_ms() << 20);
-        let scope = crate::service::scope(&groups);
+        let scope = quarry_trust::Scope::new(Arc::clone(&groups) as _);
         let control = Arc::new(control);
         let durability = Arc::new(durability);
         let objects = Arc::new(objects);

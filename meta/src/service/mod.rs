@@ -8,7 +8,6 @@
 //! | `namespaces` | changing, clearing and deleting namespaces |
 //! | `objects` | sessions, manifests and tombstones |
 //! | `registry` | regions, heartbeats, damage reports and key rotation |
-//! | `previous_release` | the calls and fields that only release 0.4.0 needs, and the refusal of earlier ones |
 //! | `names` | the names of namespaces, for limited clients |
 //! | `usage` | what each namespace occupies, for status replies and metrics |
 //! | `messages`, `validate` | conversions and checks that the handlers share |
@@ -21,7 +20,6 @@ pub(crate) mod messages;
 mod names;
 mod namespaces;
 mod objects;
-mod previous_release;
 mod registry;
 pub(crate) mod status;
 pub(crate) mod usage;
@@ -33,7 +31,6 @@ pub(crate) use durability::DurabilityService;
 #[cfg(feature = "sim")]
 pub(crate) use durability::reports::answer as answer_report;
 pub(crate) use heads::HeadsService;
-pub(crate) use names::scope;
 pub(crate) use namespaces::NamespacesService;
 pub(crate) use objects::{ObjectsService, Revalidations};
 pub(crate) use registry::RegistryService;

@@ -2,18 +2,10 @@
 //! limit it to namespaces of certain names, but its requests carry only IDs.
 
 use crate::{calls::refusals, groups::Groups};
-use quarry_meta_state::{Directory, StateVersion, directory::namespaces::NAMESPACES_PER_GENERATION};
+use quarry_meta_state::{Directory, directory::namespaces::NAMESPACES_PER_GENERATION};
 use quarry_proto::{refusal::Refusal, v1};
-use quarry_trust::{NamespaceNames, Scope};
+use quarry_trust::NamespaceNames;
 use quarry_wire::ids::NamespaceId;
-use std::sync::Arc;
-
-/// The layer that confines limited clients. It withholds read keys once every data node can serve their reads.
-pub(crate) fn scope(groups: &Arc<Groups>) -> Scope {
-    let groups = Arc::clone(groups);
-    Scope::new(Arc::clone(&groups) as _)
-        .withholding_keys_if(move || groups.directory.read(|it| it.has_entered(StateVersion::V13)))
-}
 
 #[tonic::async_trait]
 impl NamespaceNames for Groups {

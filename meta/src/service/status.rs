@@ -1,6 +1,5 @@
 //! Builds the reply to `Status` from this node's local state. Needs no leader.
 
-use super::previous_release;
 use crate::{
     budget,
     config::{MetaConfig, RepairConfig},
@@ -119,7 +118,7 @@ impl StatusReporter {
             outage_timeout_ms: findings.outage_timeout.map_or(0, millis),
             unheard: findings.unheard.iter().map(|node| node.0).collect(),
             draining: self.host.is_draining(),
-            metadata: self.groups.shards.iter().filter_map(budget::status).map(previous_release::enforced).collect(),
+            metadata: self.groups.shards.iter().filter_map(budget::status).collect(),
             impairments: self.health.impairments(),
             is_volatile: self.config.is_volatile,
             disk_warning: disk_warning(self.config.node, self.host.disk_space()),

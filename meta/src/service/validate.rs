@@ -6,12 +6,11 @@ use crate::{
     shard::HostedShard,
 };
 use quarry_meta_state::{
-    Directory, RequestId, StateVersion,
+    Directory, RequestId,
     directory::{Namespace, nodes::NodeRefusal},
     shard::durable::Terms,
 };
 use quarry_proto::{
-    cause::Cause,
     convert::{self, required},
     refusal::Refusal,
     v1,
@@ -145,15 +144,6 @@ pub(crate) fn check_namespace(directory: &Directory, namespace: NamespaceId) -> 
         Some(_) => Ok(()),
         None => Err(Refusal::UnknownNamespace(v1::UnknownNamespace { id: namespace.0, name: String::new() })),
     }
-}
-
-/// Refuses what needs the newest state version, until the upgrade is finished.
-pub(crate) fn check_upgraded(directory: &Directory) -> Result<(), Refusal> {
-    if directory.has_entered(StateVersion::NEWEST) {
-        return Ok(());
-    }
-    let expected = format_args!("{} (run raft-admin finish-upgrade)", StateVersion::NEWEST.number());
-    Err(Cause::StateVersion.refusal(expected, StateVersion::BASELINE.number()))
 }
 
 /// Refuses a call about a deleted namespace. The name tells the caller that waiting is of no use.

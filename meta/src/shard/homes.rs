@@ -3,7 +3,7 @@
 //! [`quarry_meta_state::shard::home`] decides. A new leader starts without history and learns it from its own grants
 //! and evictions.
 //!
-//! The handler of `Grant` calls this file. A *pool* describes the data nodes that can take slabs. A *seed*, the hash of
+//! The handler of `GrantWith` calls this file. A *pool* describes the data nodes that can take slabs. A *seed*, the hash of
 //! a host or writer, selects a home set from it. A *cycle* is the order in which that set's nodes get slabs, and a
 //! *rotation* is one grant's place in the cycle.
 

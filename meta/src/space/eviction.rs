@@ -10,7 +10,7 @@
 //! Proactive eviction skips a shard without writes (unless it is the only shard) and quotas that were not exhausted
 //! recently.
 //!
-//! A slab counts as used when a value is committed to it, and when `Resolve`, `Pin` or `Lookup` finds one. `Exists`,
+//! A slab counts as used when a value is committed to it, and when `Resolve`, `Pin` or `LookupShards` finds one. `Exists`,
 //! `List` and stale reads do not count.
 //!
 //! Before a slab that is not cold is evicted, its recently leased values move to another slab, provided that they are

@@ -44,8 +44,9 @@ impl StateVersion {
     /// The version of a state to which no command of a later version was applied.
     pub const OLDEST: Self = Self::V6;
     /// The oldest version that is served. A leader raises its group to it before it does anything else.
-    pub const BASELINE: Self = Self::V12;
-    /// The version of a new cluster.
+    pub const BASELINE: Self = Self::V13;
+    /// The version of a new cluster. A service that needs some version asks for that one by its number, because an updated
+    /// cluster lacks the newest until its upgrade is finished.
     pub const NEWEST: Self = Self::V13;
 
     const fn row(self) -> Row {
@@ -83,14 +84,14 @@ impl StateVersion {
 
 impl ShardCommand {
     /// Raises a shard from any earlier version to [`StateVersion::BASELINE`].
-    pub const ENTER_BASELINE: Self = Self::EnableVersion12;
+    pub const ENTER_BASELINE: Self = Self::EnableVersion13;
     /// Raises a shard to [`StateVersion::NEWEST`].
     pub const ENTER_NEWEST: Self = Self::EnableVersion13;
 }
 
 impl DirectoryCommand {
     /// Raises the directory from any earlier version to [`StateVersion::BASELINE`].
-    pub const ENTER_BASELINE: Self = Self::EnableVersion12;
+    pub const ENTER_BASELINE: Self = Self::EnableVersion13;
     /// Raises the directory to [`StateVersion::NEWEST`].
     pub const ENTER_NEWEST: Self = Self::EnableVersion13;
 }

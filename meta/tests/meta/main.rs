@@ -18,7 +18,6 @@ mod nodes;
 mod objects;
 mod origin;
 mod pins;
-mod previous_release;
 mod recovery;
 mod runs;
 mod stale_requests;

@@ -231,7 +231,7 @@ async fn invalid_puts_and_calls_about_values_are_refused() {
     let keys = vec!["taken".into()];
     let items = vec![v1::DeleteItem { key: "taken".into(), expected: None }];
     for refusal in [
-        refusal(control.grant(writer.grant_request(cluster, 1).await).await),
+        refusal(cluster.nodes[0].grant(writer.grant_request(cluster, 1).await).await),
         refusal(control.resolve(writer.resolve(&["taken"], 0)).await),
         refusal(control.exists(v1::ExistsRequest { shard, namespace, keys, seen: None }).await),
         refusal(control.list(v1::ListRequest { shard, namespace, limit: 1, ..Default::default() }).await),
@@ -526,7 +526,7 @@ async fn a_folder_key_is_listed_only_on_request() {
     }
     let list = async |limit, folders| {
         let namespace = fixture.writer.namespace.0;
-        let request = v1::ListRequest { shard: 1, namespace, limit, all_keys: true, folders, ..Default::default() };
+        let request = v1::ListRequest { shard: 1, namespace, limit, folders, ..Default::default() };
         let list = async |node: &Node| node.objects().list_objects(request.clone()).await;
         let reply = fixture.cluster.call_leader(list).await.unwrap();
         assert!(!reply.more);

@@ -19,7 +19,7 @@ fn draw<T: Strategy>(random: &mut TestRunner, strategy: T) -> T::Value {
 }
 
 /// A lookup that lets the leader lease its hits.
-pub(crate) fn lookup_request(writer: &Writer, heads: &[&str]) -> v1::LookupRequest {
+fn lookup_request(writer: &Writer, heads: &[&str]) -> v1::LookupRequest {
     v1::LookupRequest {
         shard: 1,
         namespace: writer.namespace.0,
@@ -29,7 +29,6 @@ pub(crate) fn lookup_request(writer: &Writer, heads: &[&str]) -> v1::LookupReque
         lease_ms: 2_000,
         manifest_bytes: Some(MANIFEST_BYTES),
         lease_hits: true,
-        accepts_runs: true,
         ..Default::default()
     }
 }

@@ -85,17 +85,21 @@ async fn leaders_raise_their_groups_unasked_and_need_only_a_majority() {
         (DirectoryCommand::Tick, ShardCommand::Durable(DurableCommand::Enable)),
         (DirectoryCommand::EnableVersion10, ShardCommand::Version9(Version9Command::Enable)),
         (DirectoryCommand::EnableVersion11, ShardCommand::EnableVersion11),
+        (DirectoryCommand::EnableVersion12, ShardCommand::EnableVersion12),
     ];
+    let has_newer = StateVersion::BASELINE < StateVersion::NEWEST;
     let raise = async |(directory, shard)| {
         let mut cluster = stopped(3, vec![create.clone(), directory], vec![shard]).await;
         cluster.restart(NodeId(1)).await;
         assert!(is_marked(&cluster.nodes[0]), "the folder is marked before any group has a leader");
         for id in [2, 3].map(NodeId) {
             cluster.restart(id).await;
-            until("a catalog, and an upgrade that waits for the administrator", async || {
+            until("a catalog, and that only a newer version waits for the administrator", async || {
                 let status =
                     cluster.nodes[usize::try_from(id.0).unwrap() - 1].admin().status(v1::StatusRequest {}).await;
-                status.ok().filter(|it| it.get_ref().upgrade_unfinished && !it.get_ref().durable.is_empty())
+                status
+                    .ok()
+                    .filter(|it| it.get_ref().upgrade_unfinished == has_newer && !it.get_ref().durable.is_empty())
             })
             .await;
         }

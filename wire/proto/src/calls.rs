@@ -71,12 +71,6 @@ impl Call {
         Ok(ids)
     }
 
-    /// Whether the reply can carry [`v1::Changes`].
-    #[must_use]
-    pub fn returns_changes(&self) -> bool {
-        self.reply.iter().any(|field| field.kind == FieldKind::Changes)
-    }
-
     /// Applies `edit` to every [`v1::Changes`] in an encoded reply.
     ///
     /// # Errors

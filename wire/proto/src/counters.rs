@@ -44,7 +44,7 @@ impl Counter {
 pub struct Counters(Arc<Mutex<BTreeMap<String, Arc<Counter>>>>);
 
 impl Counters {
-    /// The counts so far, by method path such as `/quarry.v1.Control/Grant`.
+    /// The counts so far, by method path such as `/quarry.v1.Durability/GrantWith`.
     #[must_use]
     pub fn read(&self) -> Vec<v1::MethodCounter> {
         let counters = self.0.lock().unwrap_or_else(PoisonError::into_inner);

@@ -48,7 +48,7 @@ mod tests {
         let service: &dyn v1::control_server::Control = &OnlySeals;
         let sealed = service.seal(Request::new(v1::SealRequest::default())).await;
         assert_eq!(sealed.unwrap().into_inner().applied_ms, 7);
-        let granted = service.grant(Request::new(v1::GrantRequest::default())).await;
-        assert_eq!(granted.unwrap_err().code(), Code::Unimplemented);
+        let pinned = service.pin(Request::new(v1::PinRequest::default())).await;
+        assert_eq!(pinned.unwrap_err().code(), Code::Unimplemented);
     }
 }

@@ -43,12 +43,6 @@ impl Interceptor for Check {
     }
 }
 
-/// The newest version that the caller of a request with these `headers` supports, or 0 if it names none.
-#[must_use]
-pub fn newest_of(headers: &http::HeaderMap) -> u32 {
-    headers.get(HEADER).and_then(|value| parse_versions(value.to_str().ok()?)).map_or(0, |(_, max)| max)
-}
-
 fn format_versions(min: u32, max: u32) -> AsciiMetadataValue {
     if min == max {
         return max.into();
@@ -107,8 +101,8 @@ mod tests {
     }
 
     #[test]
-    fn release_0_4_0_has_version_1_in_common_with_this_build() {
-        assert_eq!(call(Some(1.into())), Ok(()));
-        assert_eq!(Announce.call(Request::new(())).unwrap().metadata().get(HEADER).unwrap(), "1-2");
+    fn release_0_5_0_has_a_version_in_common_with_this_build_and_earlier_ones_have_none() {
+        assert_eq!(call(Some(format_versions(1, 2))), Ok(()));
+        assert!(call(Some(1.into())).is_err());
     }
 }

@@ -217,7 +217,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_call_needs_an_allowed_role_and_the_refusal_names_it() {
-        let grant = "/quarry.v1.Control/Grant";
+        let grant = "/quarry.v1.Durability/GrantWith";
         assert!(matches!(call(true, grant, Some(client(Role::Writer))).await, Ok(Caller::Known(_))));
         for other in [Some(client(Role::Reader)), Some(client(Role::Admin)), None] {
             let status = call(true, grant, other.clone()).await.unwrap_err();

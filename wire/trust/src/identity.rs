@@ -7,7 +7,7 @@
 //! ```
 //! A node has one role, and its name is its id. A client has one or more roles, and a name of 1 to 64 ASCII letters,
 //! digits, `-`, `_` and `.`. A *limited* client may use only the listed namespaces, and only read those with
-//! `:reader`. Release 0.4.0 cannot enforce that suffix, and refuses it as part of a namespace's name.
+//! `:reader`.
 
 use quarry_wire::{
     certificate::Role,
@@ -375,10 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn the_previous_release_refuses_a_role_after_a_namespace_and_agrees_on_other_identities() {
-        // Its parser demands that each entry of the fourth part is a name.
-        let is_accepted = |it: Identity| it.limit().iter().all(|entry| is_name(entry, NAMESPACE_NAME_BYTES_MAX));
-        assert!(is_accepted(writer(&["a", "b"])) && !is_accepted(writer(&["a", "b:reader"])));
+    fn the_hash_of_an_owner_never_changes() {
         for (namespaces, hashed) in [(&[][..], "ci"), (&["b", "a"], "ci/a/b")] {
             let released = Sha256::digest([&b"quarry-writer-v1\0"[..], &CLUSTER.0, hashed.as_bytes()].concat());
             assert_eq!(writer(namespaces).owner_hash(), released[..8]);

@@ -12,15 +12,11 @@ const ALL_ROLES: &[Role] = &[Meta, DataNode, Writer, Reader, Admin];
 const CALLS: &[(&str, &[Role])] = &[
     ("/quarry.v1.Control/Describe", ALL_ROLES),
     ("/quarry.v1.Control/CreateNamespace", &[Admin]),
-    ("/quarry.v1.Control/Grant", &[Writer]),
     ("/quarry.v1.Control/Publish", &[DataNode]),
     ("/quarry.v1.Control/Seal", &[Writer]),
     ("/quarry.v1.Control/Delete", &[Writer]),
     ("/quarry.v1.Control/Resolve", &[Reader, Writer]),
     ("/quarry.v1.Control/Pin", &[Reader, Writer]),
-    ("/quarry.v1.Control/RenewPin", &[Reader, Writer]),
-    ("/quarry.v1.Control/ReleasePin", &[Reader, Writer]),
-    ("/quarry.v1.Control/Lookup", &[Reader, Writer]),
     ("/quarry.v1.Control/LookupShards", &[Reader, Writer]),
     ("/quarry.v1.Control/KeepPins", &[Reader, Writer]),
     ("/quarry.v1.Control/Exists", &[Reader, Writer]),
@@ -245,7 +241,7 @@ mod tests {
             ("/quarry.v1.Control/CreateNamespace", CallKind::Admin),
             ("/grpc.health.v1.Health/Watch", CallKind::Health),
             ("/quarry.v1.Control/Describe", CallKind::Client),
-            ("/quarry.v1.Control/Grant", CallKind::Client),
+            ("/quarry.v1.Durability/GrantWith", CallKind::Client),
             ("/quarry.v1.Control/Frobnicate", CallKind::Client),
         ] {
             assert_eq!(kind(path), expected, "{path}");
@@ -262,20 +258,8 @@ mod tests {
                 .filter(|path| path.starts_with("/quarry") && *path != quarry_proto::multiplex::PATH)
                 .collect()
         };
-        let reads = [
-            "Describe",
-            "Resolve",
-            "Pin",
-            "RenewPin",
-            "ReleasePin",
-            "Lookup",
-            "LookupShards",
-            "KeepPins",
-            "Exists",
-            "List",
-            "ReportPaths",
-        ]
-        .map(|call| format!("/quarry.v1.Control/{call}"));
+        let reads = ["Describe", "Resolve", "Pin", "LookupShards", "KeepPins", "Exists", "List", "ReportPaths"]
+            .map(|call| format!("/quarry.v1.Control/{call}"));
         // A damage report alone changes nothing: the data node verifies the copy itself.
         let data_node_calls =
             ["RegionRecord", "ReadFrames", "ReportDamage"].map(|call| format!("/quarry.v1.DataNode/{call}"));

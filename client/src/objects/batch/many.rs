@@ -28,13 +28,6 @@ const QUICK: Duration = Duration::from_millis(500);
 const TRANSFER_BYTES: u32 = 64 << 20;
 
 impl Objects {
-    /// Returns a clone.
-    #[deprecated(since = "0.5.0", note = "the concurrent calls of every handle share requests")]
-    #[must_use]
-    pub fn batched(&self) -> Self {
-        self.clone()
-    }
-
     /// Runs [`put`](Self::put) for each key and its bytes, in batches. Returns one result per item, in order.
     pub async fn put_many<K: AsRef<[u8]>, B: Into<Bytes>>(
         &self,

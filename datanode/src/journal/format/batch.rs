@@ -1,6 +1,7 @@
 //! Records laid out in memory as they will be on disk. The writer adds the headers once it knows their positions.
 //!
 //! A batch with a data key encrypts each record in place as it is added, so encryption needs no buffer of its own.
+//! Only plain pages get block sums, because those of encrypted pages would tell of their contents.
 
 use super::{
     blocks::{BLOCK_BYTES, BlockSums},
@@ -27,7 +28,6 @@ pub struct Batch {
     records: Vec<(Record, u64)>,
     bytes: u64,
     key: Option<Arc<DataKey>>,
-    has_block_sums: bool,
     /// The batch's share of the bytes in flight.
     pub(crate) permit: Option<OwnedSemaphorePermit>,
 }
@@ -35,12 +35,7 @@ pub struct Batch {
 impl Batch {
     pub(crate) fn new(pool: &Pool, bytes: u64, key: Option<Arc<DataKey>>) -> Self {
         let buffer = pool.take(size(bytes + BlockSums::stored_bytes_max(bytes)));
-        Self { buffer, records: Vec::new(), bytes: 0, key, has_block_sums: false, permit: None }
-    }
-
-    /// Chooses whether plain pages get block sums. Those of encrypted pages would tell of their contents.
-    pub(crate) fn with_block_sums(self, has_block_sums: bool) -> Self {
-        Self { has_block_sums: has_block_sums && self.key.is_none(), ..self }
+        Self { buffer, records: Vec::new(), bytes: 0, key, permit: None }
     }
 
     /// Adds a page. `fill` copies the payload into the batch, which then verifies that copy.
@@ -63,7 +58,7 @@ impl Batch {
         if sums.crc() != page.content.payload_crc {
             return Err(JournalError::Mismatch);
         }
-        self.add(Record::Page(page), self.has_block_sums.then_some(&sums));
+        self.add(Record::Page(page), self.key.is_none().then_some(&sums));
         Ok(())
     }
 
@@ -154,15 +149,13 @@ pub(crate) struct Packer {
     pool: Pool,
     segment_bytes: u64,
     key: Option<Arc<DataKey>>,
-    has_block_sums: bool,
     packed: Vec<Batch>,
     open: Option<Batch>,
 }
 
 impl Packer {
-    pub(crate) fn new(pool: &Pool, segment_bytes: u64, key: Option<Arc<DataKey>>, has_block_sums: bool) -> Self {
-        let has_block_sums = has_block_sums && key.is_none();
-        Self { pool: pool.clone(), segment_bytes, key, has_block_sums, packed: Vec::new(), open: None }
+    pub(crate) fn new(pool: &Pool, segment_bytes: u64, key: Option<Arc<DataKey>>) -> Self {
+        Self { pool: pool.clone(), segment_bytes, key, packed: Vec::new(), open: None }
     }
 
     /// Adds the pages of `batch` for which `wanted` is true. A large batch that is wanted in full is not copied.
@@ -199,7 +192,7 @@ impl Packer {
 
     /// Adds a page whose payload the caller has verified.
     pub(crate) fn add_page(&mut self, page: Page, payload: &[u8]) {
-        let sums = if self.has_block_sums { Some(BlockSums::of(payload)) } else { None };
+        let sums = if self.key.is_none() { Some(BlockSums::of(payload)) } else { None };
         let sums_bytes = if sums.is_some() { BlockSums::stored_bytes(page.content.payload_bytes) } else { 0 };
         let batch = self.with_room(self.layout().record_bytes(&page) + sums_bytes.next_multiple_of(RECORD_ALIGN));
         batch.payload_mut(&page).copy_from_slice(payload);

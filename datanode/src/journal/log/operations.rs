@@ -296,12 +296,7 @@ impl Log {
     }
 
     pub(super) fn packer(&self) -> Packer {
-        Packer::new(
-            &self.contents.pool,
-            self.files.space.segment_bytes,
-            self.key.clone(),
-            self.contents.has_block_sums(),
-        )
+        Packer::new(&self.contents.pool, self.files.space.segment_bytes, self.key.clone())
     }
 
     /// Packs the pages of `batch` that are neither held nor `admitted` already, and returns the space for them.

@@ -11,9 +11,10 @@ const BLOCKS: [Range<usize>; 3] = [0..BLOCK_BYTES, BLOCK_BYTES..2 * BLOCK_BYTES,
 /// Segments of 512 KiB.
 const LARGE: u64 = 16 << 20;
 
-fn summing(rig: Rig) -> Rig {
-    rig.log.contents().set_block_sums(true);
-    rig
+/// Restarts the journal with page `id` as releases before 0.5.0 wrote it: with zeros in place of its sums.
+fn without_sums(rig: &Rig, id: u32) -> Rig {
+    let end = extent(&rig.locate(id)).end;
+    rig.restarted_with(FIRST, |bytes| bytes[end..end + 12].fill(0))
 }
 
 fn try_put(rig: &mut Rig, ids: impl IntoIterator<Item = u32>) -> Result<(), JournalError> {
@@ -34,12 +35,10 @@ fn readable(rig: &Rig, id: u32) -> [bool; 3] {
 }
 
 #[test]
-fn only_plain_pages_get_sums_and_only_once_they_are_enabled() {
+fn only_plain_pages_get_sums_and_an_old_page_without_them_stays() {
     let mut rig = Rig::open(SimDisk::new(0), LARGE);
     try_put(&mut rig, [0]).unwrap();
-    let end = extent(&rig.locate(0)).end;
-    assert!(rig.file(FIRST)[end..end + 12].iter().all(|byte| *byte == 0));
-    let mut rig = summing(rig);
+    let mut rig = without_sums(&rig, 0);
     // The writer copies the first batch, and writes the second in place.
     try_put(&mut rig, [1]).unwrap();
     try_put(&mut rig, [2, 3]).unwrap();
@@ -47,7 +46,7 @@ fn only_plain_pages_get_sums_and_only_once_they_are_enabled() {
     assert_eq!([0, 1, 2, 3].map(|id| readable(&rig, id)), [[false; 3], [true; 3], [true; 3], [true; 3]]);
     assert_eq!((rig.held(), rig.report().damage), (set(0..4), vec![]));
 
-    let mut rig = summing(Rig::encrypted(SimDisk::new(0), LARGE).unwrap());
+    let mut rig = Rig::encrypted(SimDisk::new(0), LARGE).unwrap();
     try_put(&mut rig, [0]).unwrap();
     let end = extent(&rig.locate(0)).end;
     assert!(rig.file(FIRST)[end..end + 12].iter().all(|byte| *byte == 0), "sums would tell of the plain bytes");
@@ -56,7 +55,7 @@ fn only_plain_pages_get_sums_and_only_once_they_are_enabled() {
 
 #[test]
 fn the_sums_follow_the_payload_in_the_order_of_their_blocks() {
-    let mut rig = summing(Rig::open(SimDisk::new(0), LARGE));
+    let mut rig = Rig::open(SimDisk::new(0), LARGE);
     try_put(&mut rig, [0]).unwrap();
     let expected = BLOCKS.map(|block| crc32c::crc32c(&payload(0, BYTES)[block]).to_le_bytes());
     assert_eq!(rig.file(FIRST)[extent(&rig.locate(0)).end..][..12], *expected.as_flattened());
@@ -64,7 +63,7 @@ fn the_sums_follow_the_payload_in_the_order_of_their_blocks() {
 
 #[test]
 fn a_damaged_block_is_never_returned_and_damaged_sums_cost_no_page() {
-    let mut rig = summing(Rig::open(SimDisk::new(0), LARGE));
+    let mut rig = Rig::open(SimDisk::new(0), LARGE);
     try_put(&mut rig, [0]).unwrap();
     rig.log.tick().unwrap();
     let found = rig.locate(0);
@@ -87,7 +86,7 @@ fn a_damaged_block_is_never_returned_and_damaged_sums_cost_no_page() {
 #[test]
 fn a_power_cut_at_any_operation_leaves_an_acknowledged_page_its_sums() {
     for nth in 0.. {
-        let mut rig = summing(Rig::open(SimDisk::new(nth), LARGE));
+        let mut rig = Rig::open(SimDisk::new(nth), LARGE);
         try_put(&mut rig, [0]).unwrap();
         rig.disk.fail_at(nth, ErrorKind::Other);
         let is_acknowledged = try_put(&mut rig, [1]).is_ok();
@@ -102,7 +101,7 @@ fn a_power_cut_at_any_operation_leaves_an_acknowledged_page_its_sums() {
 
 #[test]
 fn a_record_that_is_cut_within_its_sums_keeps_its_page() {
-    let mut rig = summing(Rig::open(SimDisk::new(0), LARGE));
+    let mut rig = Rig::open(SimDisk::new(0), LARGE);
     try_put(&mut rig, [0]).unwrap();
     let cut = extent(&rig.locate(0)).end + 5;
     let after = rig.restarted_with(FIRST, |bytes| bytes.truncate(cut));
@@ -114,7 +113,7 @@ fn cleaning_gives_an_old_page_its_sums() {
     let mut rig = Rig::open(SimDisk::new(0), LARGE);
     try_put(&mut rig, [0, 1]).unwrap();
     rig.forget([1]);
-    let mut rig = summing(rig.restarted());
+    let mut rig = without_sums(&rig, 0);
     let entry = rig.log.contents().entry(&name(0)).unwrap();
     rig.log.copy_pages(&[entry], log::files::Reserve::Use).unwrap();
     assert_eq!(readable(&rig.restarted(), 0), [true; 3]);

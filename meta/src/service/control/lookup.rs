@@ -27,7 +27,6 @@ use crate::{
     replica::grants::REPLANS_MAX,
     service::{
         messages::millis_u32,
-        previous_release,
         validate::{check_namespace, keys_of_shard, pin_duration},
     },
     shard::{
@@ -135,7 +134,6 @@ async fn lookup(
     confirmation: Confirmation,
     deadline: Instant,
 ) -> Result<v1::LookupReply, Refusal> {
-    previous_release::check_lookup(&request)?;
     let shard = groups.shard(ShardId(request.shard))?;
     let term = shard.hosted.leads()?;
     let namespace = NamespaceId(request.namespace);

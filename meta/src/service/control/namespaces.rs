@@ -9,7 +9,7 @@ use crate::{
     replica::{grants::request_refused, proposer::AppliedCommand},
     service::{
         messages::namespace,
-        validate::{check_upgraded, parse_u8, request_id},
+        validate::{parse_u8, request_id},
     },
 };
 use quarry_meta_state::{
@@ -67,8 +67,6 @@ pub(crate) async fn create_objects(
 fn policy(groups: &Groups, request: &v1::CreateNamespaceRequest) -> Result<Policy, Refusal> {
     let copies = parse_u8("copies", request.copies)?;
     let mut policy = if request.class() == v1::Class::Memory {
-        groups.directory.leads()?;
-        groups.directory.read(check_upgraded)?;
         Policy { class: NamespaceClass::Memory, ..Policy::new(Class::Cache, copies) }
     } else {
         Policy::new(convert::class(request.class)?, copies)

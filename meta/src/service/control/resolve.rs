@@ -21,7 +21,6 @@ use crate::{
     service::{
         messages,
         messages::millis_u32,
-        previous_release,
         validate::{check_readable, keys_of_shard},
     },
     shard::{
@@ -102,7 +101,6 @@ pub(crate) async fn resolve(
     if reply.items.iter().all(|item| !item.found) {
         // Any hit proves that the namespace exists, so only a complete miss needs this check.
         groups.directory.read(|directory| check_readable(directory, namespace, &keys))?;
-        previous_release::check_page_keys(&shard.hosted, namespace, &keys)?;
     }
     if !request.stale && request.lease_ms > 0 {
         shard.count_lookup(namespace, &reply);

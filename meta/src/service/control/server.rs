@@ -3,16 +3,12 @@
 //! Each call passes the [`Gate`], and then runs its handler. A call that names a writer is first checked against the
 //! caller's identity.
 
-use super::{
-    delete::delete, describe::describe, grant::Allocator, lookup, namespaces, paths, pins, probe, publish, resolve,
-    seal::seal,
-};
+use super::{delete::delete, describe::describe, lookup, namespaces, paths, pins, probe, publish, resolve, seal::seal};
 use crate::{
     calls::gate::Gate,
     config::{MetaConfig, ReadsConfig},
     datanodes::liveness::NodeLiveness,
     groups::Groups,
-    service::previous_release,
     shard::suspend::SuspendWatch,
 };
 use quarry_proto::{
@@ -31,7 +27,6 @@ pub(crate) struct ControlService {
     config: Arc<MetaConfig>,
     groups: Arc<Groups>,
     liveness: Arc<NodeLiveness>,
-    allocator: Arc<Allocator>,
     suspend: SuspendWatch,
 }
 
@@ -42,11 +37,10 @@ impl ControlService {
         reads: ReadsConfig,
         groups: Arc<Groups>,
         liveness: Arc<NodeLiveness>,
-        allocator: Arc<Allocator>,
     ) -> Self {
         let leader_lease = if reads.leader_lease { Some(config.timing.leader_lease()) } else { None };
         let suspend = SuspendWatch::new(leader_lease);
-        Self { gate, config, groups, liveness, allocator, suspend }
+        Self { gate, config, groups, liveness, suspend }
     }
 }
 
@@ -70,12 +64,6 @@ impl Control for ControlService {
     ) -> Result<Response<v1::CreateNamespaceReply>, Status> {
         let deadline = self.gate.deadline(&request);
         self.gate.call(namespaces::create(&self.groups, request.into_inner(), deadline)).await
-    }
-
-    async fn grant(&self, request: Request<v1::GrantRequest>) -> Result<Response<v1::GrantReply>, Status> {
-        let deadline = self.gate.deadline(&request);
-        let caller = Caller::of(request.extensions());
-        self.gate.call(previous_release::grant(&self.allocator, request.into_inner(), caller, deadline)).await
     }
 
     async fn publish(&self, request: Request<v1::PublishRequest>) -> Result<Response<v1::PublishReply>, Status> {
@@ -115,30 +103,6 @@ impl Control for ControlService {
                 caller.is_writer(convert::writer_id(&request.get_ref().owner)?, "Pin")?;
                 pins::pin(&self.groups, request.into_inner(), deadline).await
             })
-            .await
-    }
-
-    async fn renew_pin(&self, request: Request<v1::RenewPinRequest>) -> Result<Response<v1::RenewPinReply>, Status> {
-        let deadline = self.gate.deadline(&request);
-        let caller = Caller::of(request.extensions());
-        self.gate.call(previous_release::renew_pin(&self.groups, request.into_inner(), caller, deadline)).await
-    }
-
-    async fn release_pin(
-        &self,
-        request: Request<v1::ReleasePinRequest>,
-    ) -> Result<Response<v1::ReleasePinReply>, Status> {
-        let deadline = self.gate.deadline(&request);
-        let caller = Caller::of(request.extensions());
-        self.gate.call(previous_release::release_pin(&self.groups, request.into_inner(), caller, deadline)).await
-    }
-
-    async fn lookup(&self, request: Request<v1::LookupRequest>) -> Result<Response<v1::LookupReply>, Status> {
-        let deadline = self.gate.deadline(&request);
-        let caller = Caller::of(request.extensions());
-        let confirmation = self.suspend.confirmation(Confirmation::of(request.metadata()));
-        self.gate
-            .call(previous_release::lookup(&self.groups, request.into_inner(), caller, confirmation, deadline))
             .await
     }
 

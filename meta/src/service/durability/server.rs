@@ -15,7 +15,7 @@ use crate::{
             grant::{Allocator, Contents},
             probe::at_one_index,
         },
-        messages, previous_release,
+        messages,
         validate::{check_readable, keys_of_shard, terms},
     },
 };
@@ -76,7 +76,6 @@ impl DurabilityService {
         if found.iter().all(Option::is_none) {
             // Any hit proves that the namespace exists, so only a complete miss needs this check.
             groups.directory.read(|directory| check_readable(directory, namespace, &keys))?;
-            previous_release::check_page_keys(&shard.hosted, namespace, &keys)?;
         }
         let now = shard.hosted.log_now()?;
         let item = |(key, found): (&Key, Option<Located>)| match found {

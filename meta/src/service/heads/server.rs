@@ -4,7 +4,7 @@ use super::readers::{ReaderId, Readers};
 use crate::{
     calls::{gate::Gate, refusals, refusals::unexpected_outcome},
     groups::Groups,
-    service::validate::{check_namespace, check_upgraded},
+    service::validate::check_namespace,
 };
 use parking_lot::Mutex;
 use quarry_meta_state::{
@@ -47,7 +47,6 @@ impl HeadsService {
         check_length("content", &content, HEAD_BYTES_MAX)?;
         // A table that begins before the swap knows all readers of the version that the swap begins.
         self.with_readers(|_| ())?;
-        self.groups.directory.read(check_upgraded)?;
 
         let swap = HeadSwap { namespace, name: name.clone(), expected, content: content.into() };
         match self.groups.directory.propose(DirectoryCommand::SwapHead(swap), deadline).await?.outcome {

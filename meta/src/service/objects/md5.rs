@@ -1,10 +1,7 @@
 //! Answers `StoreMd5`, by which a gateway adds the MD5 that it has computed to a manifest.
 
 use super::{ObjectsService, refused};
-use quarry_meta_state::{
-    StateVersion,
-    shard::objects::{ObjectCommand, ObjectId, ObjectRefusal},
-};
+use quarry_meta_state::shard::objects::{ObjectCommand, ObjectId, ObjectRefusal};
 use quarry_proto::{convert::required, refusal::Refusal, v1};
 use quarry_wire::{ids::NamespaceId, version::Version};
 use tokio::time::Instant;
@@ -22,12 +19,9 @@ impl ObjectsService {
         let (shard, _) = self.enter(object.shard, namespace, None, deadline).await?;
         let object = ObjectId { namespace, key: self.key(shard.id, namespace, &object.key)?, version };
 
-        if !shard.hosted.read(|state| state.has_entered(StateVersion::V13)) {
-            return Ok(v1::StoreMd5Reply { needs_upgrade: true });
-        }
         let done = shard.propose_object(ObjectCommand::StoreMd5 { object, md5 }, deadline).await?;
         match done.outcome {
-            Ok(_) | Err(ObjectRefusal::Ended | ObjectRefusal::Outdated { .. }) => Ok(v1::StoreMd5Reply::default()),
+            Ok(_) | Err(ObjectRefusal::Ended | ObjectRefusal::Outdated { .. }) => Ok(v1::StoreMd5Reply {}),
             Err(refusal) => Err(refused(refusal, done.at)),
         }
     }

@@ -8,7 +8,7 @@ use super::{ObjectsService, keys::is_listed, refused, sessions::propose_for_sess
 use crate::{
     calls::{refusals, refusals::unexpected_outcome},
     replica::proposer::AppliedCommand,
-    service::{previous_release, validate::list_bounds},
+    service::validate::list_bounds,
     shard::HostedShard,
 };
 use quarry_meta_state::{
@@ -178,7 +178,6 @@ impl ObjectsService {
         let list = required("list", request.list)?;
         let namespace = NamespaceId(list.namespace);
         let (after, limit) = list_bounds(&list)?;
-        previous_release::check_listing(&list)?;
         let version = request.after_version.map(Version::try_from).transpose()?;
         let (shard, _) = self.enter(list.shard, namespace, list.seen, deadline).await?;
         let read = |state: &Shard, now| {

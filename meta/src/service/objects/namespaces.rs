@@ -2,7 +2,6 @@
 
 use super::ObjectsService;
 use crate::service::control::namespaces;
-use crate::service::previous_release;
 use quarry_proto::{convert::required, refusal::Refusal, v1};
 use quarry_wire::{
     ids::{FeedNumber, NamespaceId},
@@ -29,13 +28,7 @@ impl ObjectsService {
         });
         let deleted_namespaces = deleted.into_iter().map(|id| id.0).collect();
         let folders = self.origins.expected_folders();
-        Ok(v1::DescribeObjectsReply {
-            policies,
-            folders,
-            deleted_namespaces,
-            overwriting,
-            knows_overwrite: previous_release::KNOWS_OVERWRITE,
-        })
+        Ok(v1::DescribeObjectsReply { policies, folders, deleted_namespaces, overwriting })
     }
 
     /// Creates a namespace. The checks of its origin get half of the time, and its first upload finishes them.

@@ -14,10 +14,7 @@ use super::{
 use crate::{
     datanodes::holders::reply_deadline,
     objects::Access,
-    service::{
-        previous_release,
-        validate::{check_version, copies, request_id},
-    },
+    service::validate::{check_version, copies, request_id},
     shard::HostedShard,
 };
 use quarry_meta_state::{
@@ -60,7 +57,6 @@ impl ObjectsService {
         check_version(object.version.clock, self.config.wall.agreed_ms(), None)?;
         let (_, policy) = self.enter(shard.id.0, object.namespace, request.seen, deadline).await?;
 
-        previous_release::check_open(&request)?;
         let mut extra = extra_terms(&request)?;
         let overwrites = self.groups.directory.read(|directory| directory.overwrites(object.namespace));
         extra.overwrite = overwrite::requested(&request, overwrites)?;
@@ -181,12 +177,7 @@ impl ObjectsService {
 }
 
 const fn open_reply(outcome: Opened, applied_at: LogTime) -> v1::OpenObjectReply {
-    v1::OpenObjectReply {
-        outcome: Some(outcome),
-        applied_ms: applied_at.0,
-        unchecked: false,
-        knows_options: previous_release::KNOWS_OPTIONS,
-    }
+    v1::OpenObjectReply { outcome: Some(outcome), applied_ms: applied_at.0, unchecked: false }
 }
 
 /// Validates the options of a put and fills in the namespace's defaults.

@@ -8,14 +8,14 @@ use crate::{
     replica::overlaps,
     service::{
         control::resolve::add_directory_changes,
-        messages, previous_release,
+        messages,
         validate::{list_bounds, request_id},
     },
     shard::{HostedShard, objects::ObjectWork},
 };
 use futures::future::try_join_all;
 use quarry_meta_state::{
-    Shard, StateVersion,
+    Shard,
     shard::objects::{
         ObjectCommand, ObjectCount, ObjectId, ObjectOutcome, ObjectRecord, ObjectRefusal, foreign_version,
     },
@@ -112,9 +112,7 @@ impl ObjectsService {
                 let records = records.filter(|record| record.state().is_some_and(|state| states.contains(&state)));
                 records.map(|record| record.id.clone()).collect()
             };
-            // In an earlier state version, the reply shows that the mode has not changed.
-            let may_change_mode = includes_never && state.has_entered(StateVersion::V13);
-            let never = if may_change_mode { in_states(&[Never]) } else { Vec::new() };
+            let never = if includes_never { in_states(&[Never]) } else { Vec::new() };
             (never, in_states(&[Manual, Failed, Conflict, Expired]), in_states(&[Pending]))
         };
         let (never, mut stopped, pending) = keys.shard.hosted.read_linearized(deadline, read).await?;
@@ -195,7 +193,6 @@ impl ObjectsService {
     ) -> Result<v1::ListObjectsReply, Refusal> {
         let namespace = NamespaceId(request.namespace);
         let (after, limit) = list_bounds(&request)?;
-        previous_release::check_listing(&request)?;
         let (shard, _) = self.enter(request.shard, namespace, request.seen, deadline).await?;
         let read = |state: &Shard, now| {
             let found = state.list_objects(namespace, &request.prefix, after.as_ref());

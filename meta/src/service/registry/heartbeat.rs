@@ -10,7 +10,6 @@ use crate::{
     groups::Groups,
     service::{durability::positions, messages, validate::forgotten},
 };
-use quarry_meta_state::StateVersion;
 use quarry_proto::{convert::required, refusal::Refusal, v1};
 use quarry_wire::ids::{Incarnation, NodeId, RegionId};
 use tokio::time::Instant;
@@ -75,7 +74,7 @@ pub(super) fn heartbeat(
         report_to,
         spilled,
         disk_usage: if reports_usage { Some(disk_usage(groups, node)) } else { None },
-        withholds_keys: groups.directory.read(|directory| directory.has_entered(StateVersion::V13)),
+        withholds_keys: true,
         usual_pace: Some(liveness.usual_pace(Instant::now())),
     })
 }

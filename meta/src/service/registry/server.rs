@@ -22,17 +22,11 @@ use crate::{
         liveness::NodeLiveness,
     },
     groups::Groups,
-    members::upgrade::Upgrader,
-    service::previous_release,
     service::validate::{forgotten, node_refused},
 };
-use quarry_meta_state::{
-    StateVersion,
-    directory::{DirectoryCommand, DirectoryOutcome, Labels, regions::RegionRefusal},
-};
+use quarry_meta_state::directory::{DirectoryCommand, DirectoryOutcome, Labels, regions::RegionRefusal};
 use quarry_proto::{
     convert::{self, required},
-    protocol,
     refusal::Refusal,
     services::Registry,
     v1,
@@ -56,7 +50,6 @@ pub(crate) struct RegistryService {
     host: Host,
     groups: Arc<Groups>,
     liveness: Arc<NodeLiveness>,
-    upgrader: Arc<Upgrader>,
     registrations: Registrations,
     roll_call: RollCall,
 }
@@ -68,17 +61,15 @@ impl RegistryService {
         host: Host,
         groups: Arc<Groups>,
         liveness: Arc<NodeLiveness>,
-        upgrader: Arc<Upgrader>,
     ) -> Self {
         let (registrations, roll_call) = Default::default();
-        Self { gate, config, host, groups, liveness, upgrader, registrations, roll_call }
+        Self { gate, config, host, groups, liveness, registrations, roll_call }
     }
 
     async fn register(
         &self,
         request: v1::RegisterRegionRequest,
         caller: &Caller,
-        protocol: u32,
         deadline: Instant,
     ) -> Result<v1::RegisterRegionReply, Refusal> {
         let region: RegionId = required("region", request.region)?.into();
@@ -102,8 +93,6 @@ impl RegistryService {
         let node = region.node;
         let index = region.index;
         let bytes = request.length;
-        previous_release::check_registration(&request)?;
-        self.upgrader.admit_data_node(node, protocol)?;
         // The list counts even if the node is refused below, and may itself revoke the node's key.
         self.roll_call.admit(&self.config, &self.groups, node, &request.revocations, deadline).await?;
         if request.starting {
@@ -155,7 +144,7 @@ impl RegistryService {
             incarnation: Some(incarnation.into()),
             cluster: self.config.cluster.0.to_vec().into(),
             generation: self.groups.directory.read(|directory| directory.generation().0),
-            withholds_keys: self.groups.directory.read(|directory| directory.has_entered(StateVersion::V13)),
+            withholds_keys: true,
         })
     }
 
@@ -191,8 +180,7 @@ impl Registry for RegistryService {
     ) -> Result<Response<v1::RegisterRegionReply>, Status> {
         let deadline = self.gate.deadline(&request);
         let caller = Caller::of(request.extensions());
-        let protocol = protocol::newest_of(request.metadata().as_ref());
-        self.gate.call_unheld(self.register(request.into_inner(), &caller, protocol, deadline)).await
+        self.gate.call_unheld(self.register(request.into_inner(), &caller, deadline)).await
     }
 
     async fn record_region(
@@ -210,7 +198,6 @@ impl Registry for RegistryService {
             .call_unheld(async {
                 let node = NodeId(request.get_ref().node);
                 caller.is_node(Role::DataNode, node, "Heartbeat")?;
-                self.upgrader.admit_data_node(node, protocol::newest_of(request.metadata().as_ref()))?;
                 heartbeat(&self.groups, &self.liveness, request.into_inner())
             })
             .await

@@ -73,14 +73,10 @@ services! {
         Resolve resolve, true;
         Publish publish, false;
         Pin pin, false;
-        RenewPin renew_pin, false;
-        ReleasePin release_pin, false;
-        Lookup lookup, true;
         LookupShards lookup_shards, true;
         KeepPins keep_pins, false;
         Exists exists, false;
         Delete delete, false;
-        Grant grant, false;
         Seal seal, false;
     }
     data_node: data_node_server::DataNode {

@@ -469,7 +469,7 @@ mod tests {
     use tonic::Status;
     use tower::service_fn;
 
-    const GRANT: &str = "/quarry.v1.Control/Grant";
+    const GRANT: &str = "/quarry.v1.Durability/GrantWith";
 
     /// A body that yields `chunks` and then ends, or stays pending if `more` is set.
     #[derive(Default)]

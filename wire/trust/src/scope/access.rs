@@ -8,8 +8,8 @@
 pub(super) enum Access {
     /// The request has `namespace` fields, and the caller must have a role for the call in each.
     Named,
-    /// The request names a grant or a pin, and the service checks its writer ID. The caller's writer IDs are bound to
-    /// its namespaces and its roles in them, so each of their grants and pins came from a `Named` call.
+    /// The request names a grant, and the service checks its writer ID. The caller's writer IDs are bound to
+    /// its namespaces and its roles in them, so each of their grants came from a `Named` call.
     Owned,
     /// The request names tickets, which are random and come only from `Named` calls.
     Ticket,
@@ -24,14 +24,10 @@ use Access::{Cluster, Multiplex, Named, Owned, Policies, Ticket};
 
 const CALLS: &[(&str, Access)] = &[
     ("/quarry.v1.Control/Describe", Cluster),
-    ("/quarry.v1.Control/Grant", Named),
     ("/quarry.v1.Control/Seal", Owned),
     ("/quarry.v1.Control/Delete", Named),
     ("/quarry.v1.Control/Resolve", Named),
     ("/quarry.v1.Control/Pin", Named),
-    ("/quarry.v1.Control/RenewPin", Owned),
-    ("/quarry.v1.Control/ReleasePin", Owned),
-    ("/quarry.v1.Control/Lookup", Named),
     ("/quarry.v1.Control/LookupShards", Named),
     ("/quarry.v1.Control/KeepPins", Named),
     ("/quarry.v1.Control/Exists", Named),

@@ -5,7 +5,6 @@ use super::{NamespaceNames, limited::Limited};
 use crate::guard::Caller;
 use bytes::Bytes;
 use futures::future::{BoxFuture, Either};
-use quarry_proto::protocol;
 use std::{
     error::Error,
     sync::Arc,
@@ -18,30 +17,20 @@ use tower::{Layer, Service};
 #[derive(Clone)]
 pub struct Scope {
     pub(super) names: Arc<dyn NamespaceNames>,
-    /// Whether the directory's feed loses its read keys now.
-    pub(super) withholds_keys: Arc<dyn Fn() -> bool + Send + Sync>,
 }
 
 impl Scope {
-    /// Creates a layer that always withholds read keys.
+    /// Creates the layer.
     #[must_use]
     pub fn new(names: Arc<dyn NamespaceNames>) -> Self {
-        Self { names, withholds_keys: Arc::new(|| true) }
-    }
-
-    /// Withholds read keys only while `condition` holds. Until an upgrade is finished, not every data node can serve
-    /// a client that has none.
-    #[must_use]
-    pub fn withholding_keys_if(self, condition: impl Fn() -> bool + Send + Sync + 'static) -> Self {
-        Self { withholds_keys: Arc::new(condition), ..self }
+        Self { names }
     }
 
     /// The checks for the caller of `request`, unless it may read everything.
     pub(crate) fn limited<B>(&self, request: &http::Request<B>) -> Option<Limited> {
         match request.extensions().get::<Caller>()? {
             Caller::Known(it) if !it.reads_everything() => {
-                let protocol = protocol::newest_of(request.headers());
-                Some(Limited { identity: Arc::clone(it), scope: self.clone(), protocol })
+                Some(Limited { identity: Arc::clone(it), scope: self.clone() })
             }
             Caller::Known(_) | Caller::Unchecked => None,
         }
@@ -141,7 +130,7 @@ mod tests {
         let service = service_fn(move |_: http::Request<Body>| {
             std::future::ready(Ok::<_, Infallible>(http::Response::new(body(&reply))))
         });
-        let head = http::Request::builder().uri(path).header(protocol::HEADER, "1-2").extension(caller);
+        let head = http::Request::builder().uri(path).extension(caller);
         let request = head.body(request).unwrap();
         let response = Scope::new(Arc::new(Names)).layer(service).oneshot(request).await.unwrap();
         match Status::from_header_map(response.headers()) {
@@ -204,22 +193,6 @@ mod tests {
         assert!(send(valid).await.is_ok());
         for invalid in [valid.repeat(2).as_str(), &valid[..6], &valid[..3], "\x01\0\0\0\x02\x10\x01", ""] {
             assert!(matches!(send(invalid).await, Err(Refusal::Malformed(_))), "{invalid:?}");
-        }
-    }
-
-    #[tokio::test]
-    async fn a_limited_client_of_the_previous_release_is_told_to_upgrade_once_keys_are_withheld() {
-        let writer = Identity::client(ClusterUuid([3; 16]), &[Role::Writer], "x").unwrap();
-        for (namespaces, withholds, is_refused) in
-            [(&["ours"][..], true, true), (&["ours"], false, false), (&[], true, false)]
-        {
-            let caller = Caller::Known(Arc::new(writer.clone().limited_to(namespaces).unwrap()));
-            let head = http::Request::builder().uri("/quarry.v1.Control/Describe").header(protocol::HEADER, "1");
-            let service = service_fn(|_| std::future::ready(Ok::<_, Infallible>(http::Response::new(body(&[])))));
-            let scoped = Scope::new(Arc::new(Names)).withholding_keys_if(move || withholds).layer(service);
-            let response = scoped.oneshot(head.extension(caller).body(body(&[])).unwrap()).await.unwrap();
-            let status = Status::from_header_map(response.headers());
-            assert_eq!(status.is_some_and(|it| it.message().contains("0.5.0 or later (upgrade it)")), is_refused);
         }
     }
 

@@ -16,15 +16,10 @@ use quarry_wire::ids::NamespaceId;
 use std::sync::Arc;
 use tonic::{Request, Status, body::Body};
 
-/// The protocol version from which a client can read without keys.
-const KEYLESS_PROTOCOL: u32 = 2;
-
 /// A client that may not read everything, and the checks of its calls.
 pub(crate) struct Limited {
     pub(super) identity: Arc<Identity>,
     pub(super) scope: Scope,
-    /// The newest protocol version that the client supports.
-    pub(super) protocol: u32,
 }
 
 impl Limited {
@@ -64,12 +59,7 @@ impl Limited {
         if !self.identity.is_limited() {
             return Call::at(path).zip(Some(Access::Cluster)).ok_or_else(refuse);
         }
-        let (call, access) = Call::at(path).zip(access(path)).ok_or_else(refuse)?;
-        if self.protocol < KEYLESS_PROTOCOL && call.returns_changes() && (self.scope.withholds_keys)() {
-            let expected = "release 0.5.0 or later (upgrade it), because its credentials are limited to namespaces";
-            return Err(Refusal::malformed("client", expected, "an older one").into());
-        }
-        Ok((call, access))
+        Call::at(path).zip(access(path)).ok_or_else(refuse)
     }
 
     async fn check_namespaces(&self, call: &Call, request: &[u8]) -> Result<(), Status> {
@@ -131,17 +121,13 @@ impl Limited {
     fn keep_own(&self, changes: &mut v1::Changes) {
         changes.namespaces.retain(|namespace| self.identity.may_use(&namespace.name));
         changes.deleted_namespaces.retain(|id| self.may_use(*id));
-        // This asks after the reply was made, so a key from the rotation that follows the upgrade cannot slip through.
-        if (self.scope.withholds_keys)() {
-            changes.keyless_records = records::withhold_keys(&mut changes.records);
-        }
+        changes.keyless_records = records::withhold_keys(&mut changes.records);
     }
 
     fn own_policies(&self, reply: &[u8]) -> Result<Vec<u8>, DecodeError> {
         let mut reply = v1::DescribeObjectsReply::decode(reply)?;
         // The pattern is exhaustive, so that a new field cannot be forgotten.
-        let v1::DescribeObjectsReply { policies, folders, deleted_namespaces, overwriting, knows_overwrite: _ } =
-            &mut reply;
+        let v1::DescribeObjectsReply { policies, folders, deleted_namespaces, overwriting } = &mut reply;
         policies.retain(|id, _| self.may_use(*id));
         deleted_namespaces.retain(|id| self.may_use(*id));
         overwriting.retain(|id| self.may_use(*id));

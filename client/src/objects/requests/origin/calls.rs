@@ -126,10 +126,7 @@ impl Origin<'_> {
             let object = v1::OriginObject { etag, length, modified_ms, ..Default::default() };
             Ok(ObjectStat { is_archived, ..ObjectStat::of_origin(key, object) })
         };
-        // Only data nodes of release 0.4.0 fill `read_only`. The next release deletes it, and the sort.
-        let entries = reply.entries.into_iter().chain(reply.read_only).map(decode);
-        let mut entries = entries.collect::<Result<Vec<_>, ObjectError>>()?;
-        entries.sort_by(|one, other| one.key.cmp(&other.key));
+        let entries = reply.entries.into_iter().map(decode).collect::<Result<_, ObjectError>>()?;
         let left_out = reply.left_out.into_iter().map(|it| LeftOut { name: it.name, why: it.why }).collect();
         Ok(OriginPage { entries, left_out, resume: reply.resume })
     }

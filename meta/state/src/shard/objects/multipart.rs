@@ -15,14 +15,14 @@ use super::{
 use crate::{
     Invariant, Violation,
     ordered::Map,
-    shard::{Shard, ValueKey, durable::PutId},
+    shard::{Shard, ValueKey},
 };
 use quarry_wire::{
     ids::NamespaceId,
     key::Key,
     object::{
         Checksum, CompletedPart, Digests, MULTIPART_TTL, OBJECT_BYTES_MAX, PAGE_PAYLOAD_BYTES, PART_PAGES_START,
-        PARTS_MAX, PageKey, PageMap, PartPages, PartTable, UploadState,
+        PARTS_MAX, PageKey, PageMap, PartPages, PartTable,
     },
     units::LogTime,
     version::Version,
@@ -310,19 +310,6 @@ impl Shard {
                 let Session { id, end, attempts, .. } = &sessions.by_put()[put];
                 OpenUpload { id, end: *end, parts: attempts.recorded.len(), length: attempts.length }
             })
-    }
-
-    /// The multipart object that owns `key`, if `key` numbers its page as in an object without parts. Only a client
-    /// that ignores part tables asks for such a key. `None` for an uploaded object, which it reads from the origin.
-    #[must_use]
-    pub fn read_without_table(&self, namespace: NamespaceId, key: &Key) -> Option<&ObjectId> {
-        if !self.holds_objects(namespace) {
-            return None;
-        }
-        let page = PageKey::parse(key)?;
-        let record = self.objects.table.owner_of(&PutId::of_page(namespace, &page))?;
-        let is_needed = record.extras.parts.is_some() && record.state() != Some(UploadState::Uploaded);
-        (is_needed && page.number < PART_PAGES_START).then_some(&record.id)
     }
 
     /// *Nothing leaks*: the attempts of an upload have distinct page numbers, and own all its pages.

@@ -203,14 +203,11 @@ fn a_lost_part_is_named_and_can_be_put_again() {
 }
 
 #[test]
-fn a_reader_without_the_table_is_recognized_until_the_origin_has_the_object() {
+fn a_completion_can_be_repeated_after_the_object_has_lost_its_pages() {
     let (mut store, id) = opened();
     let part = store.put_part(&id, 1, LENGTH);
     store.complete(&id, &[part]).unwrap();
-    let [derived, own] = [0, part.1.pages.first_page].map(|number| id.key.page(id.version, number).to_key());
-    assert_eq!([&derived, &own].map(|key| store.shard.read_without_table(SPACE, key)), [Some(&id), None]);
     store.end(&id, found()).unwrap();
-    assert_eq!(store.shard.read_without_table(SPACE, &derived), None);
     store.evict(&id);
     assert_eq!((store.pages(), store.shard.multipart_pages(&id)), (0, None));
     assert!(store.complete(&id, &[part]).is_ok());
