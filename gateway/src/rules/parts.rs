@@ -25,8 +25,6 @@ use s3s::{
 
 /// Precedes the attempt. No algorithm has this number.
 const ATTEMPT: u8 = 0x80;
-/// Ends the ETag of a copied part. It is an algorithm without a checksum.
-const COPIED: u8 = Algorithm::Crc32c as u8;
 
 /// The checksums that a client has sent with a part, as the cluster keeps them.
 pub(crate) fn digests(sent: &[Verified]) -> Digests {
@@ -39,12 +37,6 @@ pub(crate) fn etag(part: PartChoice, digests: &Digests) -> ETag {
     let spell = |it: &Algorithm| Some(format!("{:02x}{}", *it as u8, hex::encode(digests.get(it.kind())?)));
     let sent = Algorithm::ALL.iter().find_map(spell).unwrap_or_default();
     ETag::Strong(format!("{:08x}{attempt}{sent}{SUFFIX}", part.checksum))
-}
-
-/// The ETag of a part whose completion must know that it is a copy.
-pub(crate) fn etag_of_copy(part: PartChoice) -> ETag {
-    let plain = etag(part, &Digests::new());
-    ETag::Strong(format!("{}{COPIED:02x}{SUFFIX}", plain.value().trim_end_matches(SUFFIX)))
 }
 
 /// The ETag and the checksums of a part in a listing.
@@ -66,7 +58,6 @@ pub(crate) fn listed(part: PartChoice, digests: &Digests) -> dto::Part {
 #[derive(Debug)]
 pub(crate) struct Named {
     pub(crate) number: u32,
-    pub(crate) is_copy: bool,
     crc32c: u32,
     attempt: Option<u32>,
     sent: Option<Verified>,
@@ -80,18 +71,14 @@ impl Named {
             Some(rest) => rest.split_first_chunk().map(|(attempt, rest)| (Some(u32::from_be_bytes(*attempt)), rest))?,
             None => (None, rest),
         };
-        let is_copy = rest == [COPIED];
+        // A gateway of release 0.5.0 may end the ETag of a copied part with an algorithm without a checksum.
         let sent = match rest.split_first() {
-            Some((number, digest)) if !is_copy => Some((*Algorithm::ALL.get(usize::from(*number))?, digest.to_vec())),
+            Some((number, digest)) if !digest.is_empty() => {
+                Some((*Algorithm::ALL.get(usize::from(*number))?, digest.to_vec()))
+            }
             _ => None,
         };
-        Some(Self {
-            number: part.part_number?.try_into().ok()?,
-            is_copy,
-            crc32c: u32::from_be_bytes(*crc32c),
-            attempt,
-            sent,
-        })
+        Some(Self { number: part.part_number?.try_into().ok()?, crc32c: u32::from_be_bytes(*crc32c), attempt, sent })
     }
 
     pub(crate) const fn choice(&self) -> PartChoice {

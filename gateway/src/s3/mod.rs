@@ -7,7 +7,6 @@
 //! | `buckets`, `list`, `get`, `describe`, `put`, `multipart`, `delete` | the operations |
 //! | `input` | the bytes of a put or part |
 //! | `hashing` | computing the digests of those bytes beside their transfer |
-//! | `moves` | keeping a copy until its upload, in a bucket with a TTL |
 //! | `folders` | the empty objects that mark folders |
 //! | `marker` | finding the objects that a marker names |
 //! | `md5` | computing and storing the MD5s that writers have not stated |
@@ -23,7 +22,6 @@ mod input;
 mod list;
 mod marker;
 mod md5;
-mod moves;
 mod multipart;
 mod put;
 mod store;

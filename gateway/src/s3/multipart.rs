@@ -3,7 +3,6 @@
 use super::{
     Reply, Store,
     input::{Input, open_source},
-    moves,
     put::with_condition,
 };
 use crate::rules::{
@@ -73,11 +72,7 @@ pub(super) async fn copy_part(
     };
     let mut input = Input::of_object(&source, range);
     let part = store_part(store, (bucket, key, upload_id), *part_number, &mut input).await?;
-    let e_tag = if moves::has_ttl(&store.bucket(bucket).await?) {
-        Some(parts::etag_of_copy(part.choice()))
-    } else {
-        Some(parts::etag(part.choice(), &Digests::new()))
-    };
+    let e_tag = Some(parts::etag(part.choice(), &Digests::new()));
     let last_modified = Some(part.modified.into());
     let copy_part_result = Some(dto::CopyPartResult { e_tag, last_modified, ..Default::default() });
     Ok(S3Response::new(dto::UploadPartCopyOutput { copy_part_result, ..Default::default() }))
@@ -131,12 +126,7 @@ pub(super) async fn complete(
         checksum_type: shown.as_ref().map(Shown::checksum_type),
         ..Default::default()
     };
-    let mut output = with_checksum!(output, shown);
-    let headers = attributes::of_state(&stat);
-    if named.iter().any(|part| part.is_copy) {
-        output = Box::pin(moves::after_upload(objects, stat, output)).await?;
-    }
-    Ok(S3Response::with_headers(output, headers))
+    Ok(S3Response::with_headers(with_checksum!(output, shown), attributes::of_state(&stat)))
 }
 
 /// The lengths of the named parts, if the upload is open.

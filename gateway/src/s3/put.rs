@@ -5,7 +5,7 @@ use super::{
     Reply, Store, get,
     input::{Input, open_source},
     marker::resolve,
-    md5, moves,
+    md5,
 };
 use crate::{
     budget::SMALL_BYTES_MAX,
@@ -94,10 +94,6 @@ pub(super) async fn copy(store: &Store, request: S3Request<dto::CopyObjectInput>
     if is_itself {
         put.keep_options(source.stat(), headers).await?;
     }
-    let is_at_risk = !is_itself && moves::is_at_risk(&put.objects, headers)?;
-    if is_at_risk {
-        put.options = moves::with_longest_ttl(put.options);
-    }
     // S3 changes metadata by copying an object to itself. That must not undo a concurrent put.
     if let (Some(version), Some(_)) = (source.stat().version, source.stat().state)
         && is_itself
@@ -110,9 +106,6 @@ pub(super) async fn copy(store: &Store, request: S3Request<dto::CopyObjectInput>
     let known = checksums::of_copy(&source.stat().digests, checksums::requested(headers)?);
     input.digest(headers, known, Exchange::of(&request.extensions).files.is_none())?;
     let stat = put.store(store, &mut input).await?;
-    if is_at_risk {
-        moves::secure_existing(&put.objects, &stat).await?;
-    }
     let shown = Shown::stored(&stat.digests, stat.parts);
     let result = dto::CopyObjectResult {
         e_tag: Some(etag::of(&stat)),

@@ -15,21 +15,6 @@ from support import MIB, eventually, payload
 WAIT = {"x-quarry-wait-ms": str(1000 * TIMEOUT)}
 
 
-def test_the_ttl_of_a_bucket_does_not_end_a_copy_before_its_upload(s3: Any, client: Client, bucket: str) -> None:
-    target = client.create_objects(f"{bucket}-ttl", ttl=3600, upload_rate=2 * MIB)
-    source, data = {"Bucket": bucket, "Key": "key"}, payload("key", MIB)
-    s3.put_object(**source, Body=data)
-    s3.put_object(Bucket=target.name, Key="put", Body=data)
-    s3.copy_object(Bucket=target.name, Key="copy", CopySource=source)
-    assert target.stat("put").ttl <= 3600 < 29 * 86400 < target.stat("copy").ttl
-
-    upload = {"Bucket": target.name, "Key": "parts"}
-    upload["UploadId"] = s3.create_multipart_upload(**upload)["UploadId"]
-    etag = s3.upload_part_copy(**upload, PartNumber=1, CopySource=source)["CopyPartResult"]["ETag"]
-    s3.complete_multipart_upload(**upload, MultipartUpload={"Parts": [{"PartNumber": 1, "ETag": etag}]})
-    assert (target.stat("parts").state, target.get("parts")) == ("uploaded", data)
-
-
 def test_the_origin_keeps_an_md5_until_its_file_changes(
     s3: Any, cluster: LocalCluster, gateway: LocalGateway, client: Client, bucket: str
 ) -> None:
