@@ -112,20 +112,9 @@ impl Endpoints {
         if attempt.has_failed() { None } else { Some(Candidate(attempt)) }
     }
 
-    /// Whether a transfer of `bytes` with the node of `record` would try the local path. Opens no endpoint.
-    pub(crate) fn is_local(&self, record: &RegionRecord, bytes: u64) -> bool {
-        let address = FabricAddress::from_bytes(record.address.as_bytes());
-        address.is_ok_and(|address| self.local_path(record.region.node, &address, bytes).is_some())
-    }
-
-    /// Whether [`Self::is_local`] holds for any live data node.
-    pub(crate) fn has_local_node(&self, bytes: u64) -> bool {
-        let view = self.session.control.view();
-        let nodes = view.read().live_nodes();
-        nodes.into_iter().any(|node| {
-            let record = view.read().first_record(node).cloned();
-            record.is_some_and(|record| self.is_local(&record, bytes))
-        })
+    /// Like [`Self::local_path`], for the node of `record`.
+    pub(super) fn local_path_to(&self, record: &RegionRecord, bytes: u64) -> Option<Candidate> {
+        self.local_path(record.region.node, &FabricAddress::from_bytes(record.address.as_bytes()).ok()?, bytes)
     }
 
     /// The bytes `remote` of the endpoint of `node` at `address`. Returns `None` if they must be read on the fabric.

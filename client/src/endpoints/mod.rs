@@ -8,6 +8,7 @@
 //! | files | job |
 //! | --- | --- |
 //! | `registry.rs`, `upkeep.rs` | open and close the endpoints |
+//! | `transport.rs` | chooses the fabric, the local path or served reads for a region |
 //! | `transfer.rs`, `source.rs` | run one write or read |
 //! | `local.rs`, `outbox.rs` | move their bytes through shared memory instead, to a node on this host |
 //! | `served.rs` | reads by calls instead, for a client without read keys |
@@ -31,6 +32,7 @@ mod registry;
 mod served;
 mod source;
 mod transfer;
+mod transport;
 pub(crate) mod upkeep;
 
 pub(crate) use crate::session::paths::Direction;
@@ -38,6 +40,7 @@ pub(crate) use registry::Endpoints;
 pub(crate) use served::ServedRegion;
 pub(crate) use source::Source;
 pub(crate) use transfer::{Target, transfer_time};
+pub(crate) use transport::{LocalSource, Transport};
 
 use quarry_wire::ids::NodeId;
 

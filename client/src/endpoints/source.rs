@@ -3,10 +3,10 @@
 //! The read path builds a [`Source`], and then calls [`Endpoints::read`] for each operation. A read whose rail fails
 //! continues on another. Any other remote failure is recorded against the node's path.
 
-use super::{Direction, EndpointId, Endpoints, local::Candidate, rails::RailKey};
+use super::{Direction, EndpointId, Endpoints, rails::RailKey};
 use crate::session::paths::Traffic;
 use quarry_fabric::{
-    ClientEndpoint, FabricAddress, FabricError, LocalBuffer, MappedSpan, OperationError, Pieces, RemoteSpan, Wait,
+    ClientEndpoint, FabricAddress, FabricError, LocalBuffer, OperationError, Pieces, RemoteSpan, Wait,
 };
 use quarry_proto::v1;
 use quarry_wire::{
@@ -28,14 +28,13 @@ pub(crate) struct Source {
     paths: Vec<ReadPath>,
     /// The number of rails.
     pub(crate) width: usize,
-    /// Set by [`Endpoints::prefer_local_path`].
-    local: Option<Candidate>,
 }
 
 impl Source {
-    /// Whether [`Endpoints::map`] is worth a try.
-    pub(crate) fn is_local(&self) -> bool {
-        self.local.is_some()
+    /// The node, and the endpoint and place there of the `bytes` at `offset`.
+    pub(super) fn locate(&self, offset: u64, bytes: u64) -> (NodeId, &FabricAddress, RemoteSpan) {
+        let path = &self.paths[0];
+        (self.node, &path.address, RemoteSpan { address: path.base + offset, key: path.key, len: bytes })
     }
 }
 
@@ -67,19 +66,7 @@ impl Endpoints {
             _ => keys.iter().map(on_rail).collect::<Result<_, _>>()?,
         };
         let region = Some((record.region, record.incarnation));
-        Ok(Source { node, region, epoch: record.epoch, width: paths.len(), paths, local: None })
-    }
-
-    /// Lets a batch of `bytes` use the local path, if the node is on this host. Locks the view.
-    pub(crate) fn prefer_local_path(&self, source: &mut Source, bytes: u64) {
-        source.local = self.local_path(source.node, &source.paths[0].address, bytes);
-    }
-
-    /// The `bytes` at `offset`, for the caller to copy by itself. Returns `None` if they need a [read](Self::read).
-    pub(crate) async fn map(&self, source: &Source, offset: u64, bytes: u64) -> Option<MappedSpan> {
-        let path = &source.paths[0];
-        let remote = RemoteSpan { address: path.base + offset, key: path.key, len: bytes };
-        self.map_locally(source.local.as_ref()?, source.node, &path.address, remote).await
+        Ok(Source { node, region, epoch: record.epoch, width: paths.len(), paths })
     }
 
     /// Counts a valid copy of mapped bytes as a read.
@@ -115,7 +102,7 @@ impl Endpoints {
         let address = FabricAddress::from_bytes(&staged.address)?;
         let endpoint = self.endpoint(id, &address, &staged.provider)?;
         let path = ReadPath { id, endpoint, address, base: staged.start, key: staged.read_key };
-        Ok(Source { node, region: None, epoch: RegionEpoch(0), paths: vec![path], width: 1, local: None })
+        Ok(Source { node, region: None, epoch: RegionEpoch(0), paths: vec![path], width: 1 })
     }
 
     fn read_path(

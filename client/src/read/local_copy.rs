@@ -9,7 +9,7 @@ use super::{
     pending::{PendingGet, State},
     resolve::cache::{CopyLocation, ValueLocation},
 };
-use crate::{boxed, checksum, endpoints::Source};
+use crate::{boxed, checksum, endpoints::LocalSource};
 use quarry_fabric::MappedSpan;
 use quarry_proto::confirmation::Confirmation;
 use quarry_wire::{
@@ -30,7 +30,7 @@ pub(crate) struct LocalCopy {
     found: Arc<ValueLocation>,
     /// Index into the value's copies.
     copy: usize,
-    source: Arc<Source>,
+    source: Arc<LocalSource>,
     span: MappedSpan,
 }
 
@@ -43,14 +43,9 @@ pub(crate) struct LocalRead {
 }
 
 /// The source of each region that a lookup has met, or `None` if it cannot be mapped.
-type Sources = BTreeMap<(RegionId, Incarnation), Option<Arc<Source>>>;
+type Sources = BTreeMap<(RegionId, Incarnation), Option<Arc<LocalSource>>>;
 
 impl Reader {
-    /// Whether a read of `bytes` could use the local path to any data node.
-    pub(crate) fn has_local_node(&self, bytes: usize) -> bool {
-        !self.fetcher.session.is_served() && self.fetcher.endpoints.has_local_node(bytes as u64)
-    }
-
     /// Finds a local copy for each key that has a value of the given length. Returns `None` if any resolve has failed.
     #[boxed]
     pub(crate) async fn find_local(
@@ -108,13 +103,9 @@ impl Reader {
         None
     }
 
-    fn local_source(&self, location: &CopyLocation, bytes: u64) -> Option<Arc<Source>> {
-        let endpoints = &self.fetcher.endpoints;
+    fn local_source(&self, location: &CopyLocation, bytes: u64) -> Option<Arc<LocalSource>> {
         let record = self.fetcher.session.control.view().read().record(location.region, location.incarnation).cloned();
-        let record = record.filter(|record| endpoints.is_local(record, bytes))?;
-        let mut source = endpoints.source(&record, bytes).ok()?;
-        endpoints.prefer_local_path(&mut source, bytes);
-        Some(Arc::new(source))
+        self.fetcher.endpoints.local_source(&record?, bytes).map(Arc::new)
     }
 
     /// Passes the payload to `consume` in small pieces, each with its offset, and then verifies what it has passed.
@@ -148,7 +139,7 @@ impl Reader {
         for LocalRead { copy, outcome } in reads {
             match outcome {
                 Ok(()) => {
-                    self.fetcher.endpoints.record_mapped_read(&copy.source, copy.found.payload_bytes);
+                    self.fetcher.endpoints.record_mapped_read(&copy.source.fabric, copy.found.payload_bytes);
                     lengths.push(copy.payload_bytes());
                 }
                 Err(CopyError::Corrupt { .. }) => {

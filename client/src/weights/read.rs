@@ -54,7 +54,7 @@ impl Model {
         packs.sort_by_cached_key(|_| entropy.bits());
 
         let destination = Destination { slices, memory: targets.into_iter().map(|(_, bytes)| bytes).collect() };
-        if !packs.is_empty() && self.namespace.shared().reader.has_local_node(window::bytes(&packs)) {
+        if !packs.is_empty() && self.namespace.shared().endpoints.has_local_node(window::bytes(&packs)) {
             packs = self.read_local(attempt, packs, &destination).await?;
         }
         if packs.is_empty() { Ok(()) } else { self.read_through_window(attempt, packs, &destination).await }

@@ -98,7 +98,7 @@ impl Window {
 
 /// A data node on this host reads a put from a shared pool in place, which saves a copy.
 fn allocate(shared: &Shared, bytes: usize) -> Result<Arc<Pool>, FabricError> {
-    let pool = if shared.reader.has_local_node(bytes) { Pool::shared(bytes).ok() } else { None };
+    let pool = if shared.endpoints.has_local_node(bytes) { Pool::shared(bytes).ok() } else { None };
     pool.map_or_else(|| Pool::new(bytes), Ok)
 }
 

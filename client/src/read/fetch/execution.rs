@@ -12,7 +12,7 @@
 
 use crate::{
     checksum::{self, Sum},
-    endpoints::{ServedRegion, Source, transfer_time},
+    endpoints::{LocalSource, Transport, transfer_time},
     read::{
         check::{CopyError, Expected},
         fetch::{
@@ -23,7 +23,7 @@ use crate::{
             plan::{Frame, Plan, RUN_BYTES, Run, Trouble, plan_hedge},
             records::FailedRegions,
             schedule::{ReadPermit, Schedule},
-            source::{ReadError, RegionSource},
+            source::ReadError,
             stripes::STRIPED_BYTES_MIN,
         },
         payload_target::PayloadTarget,
@@ -78,7 +78,7 @@ pub(crate) struct Execution<'e, 'a> {
     batch: &'e Batch<'a>,
     plan: &'e Plan,
     /// For each region of the plan, its read source or the reason why it has none.
-    sources: Vec<Result<RegionSource, CopyError>>,
+    sources: Vec<Result<Transport, CopyError>>,
     /// A hedge is not hedged again.
     is_hedge: bool,
     /// The nodes whose reads have lost to a hedge.
@@ -105,35 +105,27 @@ enum Winner {
 
 impl<'e, 'a> Execution<'e, 'a> {
     pub(crate) fn new(batch: &'e Batch<'a>, plan: &'e Plan) -> Self {
-        let view = batch.fetcher.session.control.view().read();
-        let Fetcher { endpoints, stripes, .. } = batch.fetcher;
+        let Fetcher { endpoints, stripes, session, .. } = batch.fetcher;
         let mut bytes = vec![0; plan.regions.len()];
         plan.runs.iter().for_each(|run| bytes[run.region] += run.bytes);
         let source = |(&(region, incarnation), &bytes): (&(RegionId, _), &u64)| {
             let unreachable = |last: &str| CopyError::Unreachable { node: region.node, last: last.to_owned() };
-            let record = view.record(region, incarnation);
+            let record = session.control.view().read().record(region, incarnation).cloned();
             let record = record.ok_or_else(|| unreachable("the region incarnation that held the copy is gone"))?;
-            if view.is_served() {
-                let served = ServedRegion { namespace: batch.namespace, region, incarnation };
-                return Ok(RegionSource::Served(served, record.epoch));
-            }
-            let source = endpoints.source(record, bytes).and_then(|mut source| {
-                if bytes >= STRIPED_BYTES_MIN && plan.runs.len() > 1 {
-                    endpoints.add_stripes(&mut source, |rail, key, wanted| stripes.of(region, rail, key, wanted))?;
+            let source = endpoints.transport(batch.namespace, &record, bytes).and_then(|mut transport| {
+                if let Some(source) = transport.fabric_mut()
+                    && bytes >= STRIPED_BYTES_MIN
+                    && plan.runs.len() > 1
+                {
+                    endpoints.add_stripes(source, |rail, key, wanted| stripes.of(region, rail, key, wanted))?;
                 }
-                Ok(RegionSource::OneSided(source))
+                Ok(transport)
             });
             source.map_err(|error| {
                 if error.is_local() { CopyError::Local(Box::new(error)) } else { unreachable(&error.to_string()) }
             })
         };
-        let mut sources: Vec<_> = plan.regions.iter().zip(&bytes).map(source).collect();
-        drop(view);
-        for (source, bytes) in sources.iter_mut().zip(bytes) {
-            if let Ok(RegionSource::OneSided(source)) = source {
-                endpoints.prefer_local_path(source, bytes);
-            }
-        }
+        let sources = plan.regions.iter().zip(&bytes).map(source).collect();
         Self { batch, plan, sources, is_hedge: false, late: Mutex::default(), stalled: Mutex::default() }
     }
 
@@ -149,7 +141,7 @@ impl<'e, 'a> Execution<'e, 'a> {
         let mut schedule = Schedule::new(runs, self.batch.fetcher.session.next_call_id() >> 32);
         for (index, ((region, _), source)) in self.plan.regions.iter().zip(&self.sources).enumerate() {
             let threads = self.local_source(index).map(|_| self.batch.fetcher.endpoints.copiers.threads());
-            schedule.widen(region.node, threads.unwrap_or_else(|| source.as_ref().map_or(1, RegionSource::width)));
+            schedule.widen(region.node, threads.unwrap_or_else(|| source.as_ref().map_or(1, Transport::width)));
         }
         let schedule = Mutex::new(schedule);
         let first_permits = from_fn(|| schedule.lock().start());
@@ -236,15 +228,15 @@ impl<'e, 'a> Execution<'e, 'a> {
 
     /// The source of a region whose frames this client may copy by itself. A hedge must not take a get's buffers for
     /// that, because it is dropped with them if it loses.
-    fn local_source(&self, region: usize) -> Option<&Source> {
+    fn local_source(&self, region: usize) -> Option<&LocalSource> {
         match &self.sources[region] {
-            Ok(RegionSource::OneSided(source)) if source.is_local() && !self.is_hedge => Some(source),
+            Ok(Transport::Local(source)) if !self.is_hedge => Some(source),
             _ => None,
         }
     }
 
     /// Copies the frames of `run` out of the node's memory. Returns false if they must be read on the fabric after all.
-    async fn read_mapped(&self, run: &Run, source: &Source) -> bool {
+    async fn read_mapped(&self, run: &Run, source: &LocalSource) -> bool {
         let Fetcher { endpoints, values, .. } = self.batch.fetcher;
         let Some(span) = endpoints.map(source, run.offset, run.bytes).await else { return false };
         let prepare = |frame: &Frame| {
@@ -256,7 +248,7 @@ impl<'e, 'a> Execution<'e, 'a> {
         let copies = mapped::copy(&endpoints.copiers, &span, copies, self.plan.runs.len() == 1).await;
         let is_read = span.is_valid();
         if is_read {
-            endpoints.record_mapped_read(source, run.bytes);
+            endpoints.record_mapped_read(&source.fabric, run.bytes);
         }
         let mut gets = self.batch.gets.lock();
         for (frame, copy) in self.frames(run).iter().zip(copies) {

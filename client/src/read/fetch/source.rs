@@ -1,21 +1,12 @@
-//! The two ways to read a region: one-sided with its read key, or served by its data node if the client gets no keys.
-//! `execution.rs` treats both alike.
+//! Reads one part of a run into registered memory, so that `execution.rs` can treat all transports alike.
 
 use super::{Fetcher, parts::Part};
 use crate::{
-    endpoints::{ServedRegion, Source},
+    endpoints::{LocalSource, Transport},
     session::retry::Fault,
 };
 use quarry_fabric::{FabricError, OperationError, Wait};
-use quarry_wire::ids::RegionEpoch;
 use tokio::time::Instant;
-
-/// How one region is read.
-pub(super) enum RegionSource {
-    OneSided(Source),
-    /// With the epoch of the region's record.
-    Served(ServedRegion, RegionEpoch),
-}
 
 /// Why a part was not read.
 pub(super) enum ReadError {
@@ -26,22 +17,7 @@ pub(super) enum ReadError {
     Failed(String),
 }
 
-impl RegionSource {
-    /// The number of rails.
-    pub(super) fn width(&self) -> usize {
-        match self {
-            Self::OneSided(source) => source.width,
-            Self::Served(..) => 1,
-        }
-    }
-
-    pub(super) fn epoch(&self) -> RegionEpoch {
-        match self {
-            Self::OneSided(source) => source.epoch,
-            Self::Served(_, epoch) => *epoch,
-        }
-    }
-
+impl Transport {
     /// Reads `part` of the run at `run_offset`. Workers with consecutive numbers use different connections.
     pub(super) async fn read(
         &self,
@@ -53,7 +29,9 @@ impl RegionSource {
     ) -> Result<(), ReadError> {
         let start = run_offset + offset;
         match self {
-            Self::OneSided(source) => Ok(endpoints.read(source, worker, start, bytes, local, wait).await?),
+            Self::Fabric(fabric) | Self::Local(LocalSource { fabric, .. }) => {
+                Ok(endpoints.read(fabric, worker, start, bytes, local, wait).await?)
+            }
             Self::Served(region, _) => {
                 // Boxed to keep this future out of the one-sided reads.
                 let served = Box::pin(endpoints.read_served(region, worker, start..start + bytes, deadline, wait));
