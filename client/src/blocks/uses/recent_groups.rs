@@ -1,4 +1,9 @@
-//! The groups that a client's jobs have used lately. A touch names no group, so it tries a plain name in these.
+//! Remembers the groups of a client's last jobs, so that a touch finds their blocks.
+//!
+//! A *group* is a set of blocks that are cleared together, such as those of one model. It is part of each block's key in
+//! the cluster. A caller may leave it out of its keys, and name it in the lookup, load or store instead. A *touch*, which
+//! tells eviction that blocks were used, has no such argument. The client therefore touches a key without a group in each
+//! of the groups that are recorded here.
 
 use crate::blocks::Group;
 use std::collections::VecDeque;
