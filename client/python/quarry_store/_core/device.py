@@ -43,10 +43,10 @@ def _copy(target: Any, source: Any) -> None:
         target.copy_(source)
         return
 
-    # Torch would convert the whole tensor at once, and on the CPU.
+    # Torch would convert the whole tensor at once, and on the CPU. Between devices, it can lose a lazy negation.
     elements_max = _PIECE_BYTES // max(target.itemsize, source.itemsize)
     for to, part in zip(pieces(target, elements_max), pieces(source, elements_max), strict=True):
-        to.copy_(part.to(to.dtype) if to.is_cpu else part.to(device))
+        to.copy_(part.resolve_neg().to(to.dtype if to.is_cpu else device))
 
 
 def pieces(tensor: Any, elements_max: int) -> Iterator[Any]:
