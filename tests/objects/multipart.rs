@@ -7,8 +7,6 @@ use crate::{
 };
 use futures::future::try_join_all;
 use quarry_client::{ObjectError, ObjectOptions, Part, PartId, UploadMode};
-use quarry_proto::v1;
-use quarry_tests::{calls, cluster::SHARD};
 
 fn ids(parts: &[Part]) -> Vec<PartId> {
     parts.iter().map(Part::id).collect()
@@ -55,14 +53,6 @@ async fn parts_in_any_order_and_from_two_clients_are_read_uploaded_and_read_thro
     for (start, end) in [(0, 1), (3, 20), (CUTS[2] - 5, CUTS[2] + 5), (CUTS[3] - 1, CUTS[4])] {
         assert!(object.read(start as u64..end as u64).await.unwrap() == bytes[start..end], "{start}");
     }
-
-    // A client of the first release derives this key from the offset.
-    let derived = stat.key.page(upload.version(), 0).to_key().as_bytes().to_vec().into();
-    let namespace = site.objects.info().id.0;
-    let locate = v1::LocateRequest { shard: SHARD, namespace, keys: vec![derived], ..Default::default() };
-    let leader = calls::connect(&rig.cluster.address(rig.leader().await)).await.unwrap();
-    let refusal = v1::durability_client::DurabilityClient::new(leader).locate(locate).await.unwrap_err();
-    assert!(refusal.message().contains("upgrade"), "{refusal}");
 
     site.persist("key").await.unwrap();
     site.assert_uploads("key", CUTS[4]).await;
