@@ -89,7 +89,8 @@ def get_raw(count: int) -> None:
 
 
 def publish(size: Size) -> None:
-    policy().publish(slices(size), step=0)
+    # One model takes all sizes.
+    policy().publish(slices(size), step=0, force=True)
 
 
 def read(size: Size, ranks: int = 1) -> None:

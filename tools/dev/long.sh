@@ -75,6 +75,7 @@ run_long() {
         local) QUARRY_LOCAL_PATH=always local_path ;;
         checkpoints)
             step checkpoints env QUARRY_ABUSE_TIMES=10 tools/test-python --installed -o faulthandler_timeout=0 tests/checkpoints
+            step published-models tools/test-python --installed tests/checkpoints/long_published_models.py
             step fsspec tools/test-python --installed tests/filesystem/long_abstract_suite.py
             step torchtitan tools/test-python --torchtitan
             ;;

@@ -1,8 +1,11 @@
 """Steps that all ranks take together. An error on one rank is raised on all, so that none waits for it."""
 
+import logging
 import pickle
+import threading
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any, TypeVar
 
 import torch
@@ -11,6 +14,9 @@ import torch.distributed as dist
 from .buffers import shared
 
 T = TypeVar("T")
+
+_SILENT_SECONDS = 10.0
+_logger = logging.getLogger("quarry_store")
 
 
 class Ranks:
@@ -47,6 +53,21 @@ class Ranks:
         gathered: list[Any] = [None] * self.size
         dist.all_gather_object(gathered, own, self.group)
         return gathered
+
+
+@contextmanager
+def announced(ranks: Ranks, purpose: str) -> Iterator[None]:
+    """Logs a warning if the block waits long for the other ranks. The timeout of their group ends that wait."""
+    message = "Rank %d of %d has waited %g s for the other ranks to %s. All ranks of the group must make this call."
+    timer = threading.Timer(
+        _SILENT_SECONDS, _logger.warning, (message, ranks.rank, ranks.size, _SILENT_SECONDS, purpose)
+    )
+    if ranks.size > 1:
+        timer.start()
+    try:
+        yield
+    finally:
+        timer.cancel()
 
 
 class BackgroundRanks(Ranks):

@@ -10,13 +10,14 @@ from .. import _native
 from .._core.calls import Steps, awaitable, blocking, complete, complete_async, run, step
 from .._core.link import Handle, Link
 from ..errors import InvalidArgumentError
+from .agreement import Call
 from .slices import Model, TensorInfo
 
 if TYPE_CHECKING:
     from .publisher import Publisher
+    from .tensors import Stored
 
 _WAIT_SECONDS = 600.0
-_STEP_MAX = 2**63 - 1
 
 
 @dataclass(frozen=True)
@@ -55,19 +56,21 @@ class _Held(Version):
         return {name: TensorInfo(DTYPES[dtype], tuple(shape)) for name, dtype, shape in self._hold.tensors()}
 
     def _read_into(self, model: Model) -> Steps[None]:
+        from .targets import check_tied, spare_for, targets_of
+
+        distinct, tied = targets_of(model, self.id, self.tensors)
+        yield from self._fill(distinct)
+        for target in tied:
+            spare = spare_for(target)
+            yield from self._fill([spare])
+            check_tied(target, spare)
+
+    def _fill(self, targets: list["Stored"]) -> Steps[None]:
         from .reader import Reader
-        from .tensors import Stored, bytes_of, describe, slices_of
+        from .tensors import bytes_of, describe
 
-        targets: dict[object, Stored] = {}
-        for name, part in slices_of(model):
-            if name not in self.tensors:
-                raise InvalidArgumentError(f"version {self.id} has no tensor {name!r}")
-            tensor, target = part.tensor, Stored(name, part, self.tensors[name].dtype)
-            # A state dict lists a tied weight under each of its names.
-            targets.setdefault((tensor.device, tensor.data_ptr(), tensor.nbytes), target)
-
-        usable = [it for it in targets.values() if it.is_usable]
-        reader = Reader(self._hold, [it for it in targets.values() if not it.is_usable])
+        usable = [it for it in targets if it.is_usable]
+        reader = Reader(self._hold, [it for it in targets if not it.is_usable])
         yield self._hold.read_into(describe(usable), [bytes_of(it.slice.tensor) for it in usable])
         yield from reader.run()
 
@@ -89,8 +92,9 @@ class HeldVersion(_Held):
     def read_into(self, model: Model) -> None:
         """Fills a module or a state dict. Of a `DTensor` or a `Slice`, it reads only this process's slice.
 
-        The tensors may have any type and device. A name or shape that the version lacks raises `InvalidArgumentError`
-        before anything is written. After any other error, the contents of the tensors are undefined.
+        The tensors may have any type and device. A name or shape that the version lacks, or a quantized tensor without
+        its scale, raises `InvalidArgumentError` before anything is written. After any other error, the contents of the
+        tensors are undefined.
         """
         complete(self._read_into(model))
 
@@ -181,42 +185,61 @@ class Weights(_Base):
     """The versions of one model, from `Client.weights`. Only publishing and `activate` need the role `writer`."""
 
     def publish(
-        self, model: Model, *, step: int, dtype: Any = None, rewind: bool = False, group: Any = None
+        self,
+        model: Model,
+        *,
+        step: int,
+        dtype: Any = None,
+        rewind: bool = False,
+        force: bool = False,
+        group: Any = None,
     ) -> Version:
         """Makes a module or a state dict the current version. With `torch.distributed`, all ranks call it.
 
-        Each rank writes its own slices. A plain tensor that several ranks have must be equal on them. The client's
-        first publish fences the model's earlier trainer, whose next one raises `ConflictError`.
+        Each rank writes its own slices. Ranks that differ in their options, or in a slice that several have, get
+        `InvalidArgumentError`. The client's first publish fences the model's earlier trainer, whose next one raises
+        `ConflictError`.
 
         Options:
             step: the version's step. One below that of the current version raises `ConflictError`.
-            dtype: the type to which floating-point tensors are cast, except for scales and types of 8 bits.
+            dtype: the type to which floating-point tensors are cast, except for scales, types of 8 bits, and tensors
+                that the model keeps in float32.
             rewind: allows a lower step, which moves the servers back.
+            force: allows elements that are not finite, a model without elements, and names or shapes that the servers
+                of the current version cannot take.
             group: the process group of the ranks; by default all.
         """
-        return Version(**self._publisher_for(step).publish(self._native, model, step, dtype, rewind, group))
+        call = Call("publish", self._url(), step, dtype, rewind, force)
+        return Version(**self._own_publisher().publish(self._native, model, call, group))
 
     def publish_async(
-        self, model: Model, *, step: int, dtype: Any = None, rewind: bool = False, group: Any = None
+        self,
+        model: Model,
+        *,
+        step: int,
+        dtype: Any = None,
+        rewind: bool = False,
+        force: bool = False,
+        group: Any = None,
     ) -> Future[Version]:
         """Like `publish`, but returns once this rank has a copy of its slices in host memory. A thread sends them.
 
         The trainer may then change its weights, and run its own collectives. The next publish first waits for this
         one, and so do `Client.close` and the end of the program. A failure is logged, and raised by the future.
         """
-        publisher, native = self._publisher_for(step), self._native
-        send = publisher.snapshot(native, model, step, dtype, rewind, group)
-        url = "quarry://{}/{}".format(*self._names)
+        publisher, url = self._own_publisher(), self._url()
+        send = publisher.snapshot(self._native, model, Call("publish_async", url, step, dtype, rewind, force), group)
         publisher.background = self._link.in_background(
             f"The publish of step {step} to {url}", lambda: Version(**send())
         )
         return publisher.background
 
-    def _publisher_for(self, step: int) -> "Publisher":
+    def _url(self) -> str:
+        return "quarry://{}/{}".format(*self._names)
+
+    def _own_publisher(self) -> "Publisher":
         from .publisher import Publisher
 
-        if not 0 <= step <= _STEP_MAX:
-            raise InvalidArgumentError(f"step must be from 0 to {_STEP_MAX}, found {step}")
         self._publisher = self._publisher or Publisher()
         return self._publisher
 

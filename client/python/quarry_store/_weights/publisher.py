@@ -1,48 +1,62 @@
-"""The steps of a publish that all ranks take together. No tensor leaves its rank other than for the cluster.
+"""The steps of a publish that all ranks take together. Only LoRA's factors leave their rank for another.
 
-prepare     on the trainer's thread, with its process group: copy to host memory, and agree on the plan
-send        there too, or on a thread with connections of its own: begin, write, commit
+prepare     on the trainer's thread, with its process group: agree on the call and the plan, copy, compare replicas
+send        there too, or on a thread with connections of its own: check the fit, begin, write, commit
 """
 
+import pickle
 from collections.abc import Callable
 from concurrent.futures import Future, wait
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
+
+import torch
 
 from .. import _native
-from .._core import device
-from .._core.ranks import BackgroundRanks, Ranks
-from ..errors import DeadlineError, QuarryError
-from .slices import Model
-from .tensors import Stored, bytes_of, describe, slices_of
+from .._core.ranks import BackgroundRanks, Ranks, announced
+from ..errors import DeadlineError, InvalidArgumentError, LostError, QuarryError, VersionNotFoundError
+from .accidents import Offer, check_not_empty, check_successor
+from .agreement import Call, Replicas, check_calls
+from .contents import contents_of
+from .slices import Model, TensorInfo
+from .sources import Sources
+from .tensors import DTYPES
+
+_STEP_MAX = 2**63 - 1
+
+
+class _Plan(NamedTuple):
+    """What the ranks have agreed on. It holds while the `key` of each rank stays the same."""
+
+    key: object
+    native: _native.Plan
+    replicas: Replicas
+    offer: Offer
+    published: set[str]
+    """The last version with this plan, which the next one fits without a check."""
 
 
 class Publisher:
     """One rank's side of a model. It keeps the plan and the host memory of its last publish for the next one."""
 
     def __init__(self) -> None:
-        self._planned: tuple[object, _native.Plan] | None = None
+        self._plan: _Plan | None = None
         self._copies: dict[object, Any] = {}
         self._background_ranks: BackgroundRanks | None = None
         self.background: Future[Any] | None = None
         """The last publish, if it was sent by a thread. Until it has ended, it reads `_copies`."""
 
-    def publish(
-        self, weights: _native.Weights, model: Model, step: int, dtype: Any, rewind: bool, group: Any
-    ) -> dict[str, Any]:
+    def publish(self, weights: _native.Weights, model: Model, call: Call, group: Any) -> dict[str, Any]:
         ranks = Ranks(group)
-        plan, buffers = self._prepare(ranks, model, dtype, copies_all=False)
-        return _send(ranks, weights, plan, buffers, step, rewind)
+        plan, buffers = self._prepare(ranks, model, call, copies_all=False)
+        return _send(ranks, weights, plan, buffers, call)
 
-    def snapshot(
-        self, weights: _native.Weights, model: Model, step: int, dtype: Any, rewind: bool, group: Any
-    ) -> Callable[[], dict[str, Any]]:
+    def snapshot(self, weights: _native.Weights, model: Model, call: Call, group: Any) -> Callable[[], dict[str, Any]]:
         """Returns the rest of the publish, which needs neither the model nor the trainer's process group."""
-        ranks = Ranks(group)
-        plan, buffers = self._prepare(ranks, model, dtype, copies_all=True)
+        plan, buffers = self._prepare(Ranks(group), model, call, copies_all=True)
         self._background_ranks = self._background_ranks or BackgroundRanks(group)
-        return partial(_send, self._background_ranks, weights, plan, buffers, step, rewind)
+        return partial(_send, self._background_ranks, weights, plan, buffers, call)
 
     def wait_for_background(self, timeout: float) -> None:
         """Raises the error of the last publish, if a thread has sent it."""
@@ -51,64 +65,90 @@ class Publisher:
                 raise DeadlineError(f"the last publish is still being sent after {timeout:g} s")
             self.background.result()
 
-    def _prepare(
-        self, ranks: Ranks, model: Model, dtype: Any, *, copies_all: bool
-    ) -> tuple[_native.Plan, list[memoryview]]:
-        has_failed = self.background is not None and self.background.exception() is not None
+    def _prepare(self, ranks: Ranks, model: Model, call: Call, *, copies_all: bool) -> tuple[_Plan, list[memoryview]]:
+        if self.background is not None and self.background.exception() is not None:
+            # The failure may have broken the connections between the ranks.
+            self._plan = None
         self.background = None
-        slices, buffers = "", list[memoryview]()
+        _meet(ranks, call)
+        sources: Sources
 
         def is_planned() -> bool:
-            nonlocal slices, buffers
-            slices, buffers = self._sources(model, dtype, copies_all=copies_all)
-            # A failure may have broken the connections between the ranks.
-            return self._planned is not None and self._planned[0] == (slices, ranks.group) and not has_failed
+            nonlocal sources
+            sources = Sources(contents_of(model), call.dtype, copies_all=copies_all)
+            return self._plan is not None and self._plan.key == _key(ranks, sources)
 
         if not all(ranks.on_each(is_planned)):
-            self._planned = self._background_ranks = None
-            self._planned = (slices, ranks.group), _native.Plan(ranks.on_each(lambda: slices), ranks.rank)
-        assert self._planned is not None
-        return self._planned[1], buffers
-
-    def _sources(self, model: Model, dtype: Any, *, copies_all: bool) -> tuple[str, list[memoryview]]:
-        """The description of this rank's slices, and the elements of each in host memory."""
-        slices = [Stored(name, part, _stored_type(name, part.tensor, dtype)) for name, part in slices_of(model)]
-        description = describe(slices)
-        keys = [_key(it) if not it.is_usable or copies_all else None for it in slices]
-        # Memory that this version does not need is freed before any is added.
-        self._copies = {key: self._copies[key] for key in keys if key in self._copies}
-
-        buffers, pairs = [], []
-        for key, (_, (tensor, _, _), stored) in zip(keys, slices, strict=True):
-            if key is not None:
-                if key not in self._copies:
-                    self._copies[key] = device.on_host(tensor.shape, stored, tensor.device)
-                pairs.append((self._copies[key], tensor))
-            buffers.append(bytes_of(self._copies.get(key, tensor)))
-        device.copy(pairs)
-        return description, buffers
+            self._plan = self._background_ranks = None
+            self._plan = _agree_on_plan(ranks, sources, is_module=isinstance(model, torch.nn.Module))
+        plan = self._plan
+        assert plan is not None
+        if not call.force:
+            check_not_empty(plan.offer)
+        compared = set(plan.replicas.indexes(ranks.rank))
+        plan.replicas.check(ranks.on_each(lambda: sources.copy(self._copies, compared, force=call.force)))
+        return plan, sources.buffers(self._copies)
 
 
-def _send(
-    ranks: Ranks, weights: _native.Weights, plan: _native.Plan, buffers: list[memoryview], step: int, rewind: bool
-) -> dict[str, Any]:
-    attempt = ranks.on_first(lambda: weights.begin(step, rewind).wait())
+def _meet(ranks: Ranks, call: Call) -> None:
+    if ranks.rank < 0:
+        raise InvalidArgumentError("this rank is not in the group: publish only on the ranks that are")
+    with announced(ranks, f"{call.method} step {call.step} of {call.model}"):
+        check_calls(ranks.on_each(lambda: call))
+    if not 0 <= call.step <= _STEP_MAX:
+        raise InvalidArgumentError(f"step must be from 0 to {_STEP_MAX}, found {call.step}")
+    if call.dtype is not None and not (isinstance(call.dtype, torch.dtype) and call.dtype.is_floating_point):
+        raise InvalidArgumentError(f"dtype must be a floating-point type of torch, found {call.dtype!r}")
+
+
+def _key(ranks: Ranks, sources: Sources) -> object:
+    return sources.description, sources.places, ranks.group
+
+
+def _agree_on_plan(ranks: Ranks, sources: Sources, *, is_module: bool) -> _Plan:
+    # Most ranks have the same tensors, whose list is then unpacked only once.
+    own = pickle.dumps({it.name: TensorInfo(it.dtype, tuple(it.slice.shape)) for it in sources.stored})
+    descriptions, places, lists = zip(*ranks.on_each(lambda: (sources.description, sources.places, own)), strict=True)
+    tensors = {name: info for it in set(lists) for name, info in pickle.loads(it).items()}
+    if not tensors:
+        raise InvalidArgumentError("the model is empty: a version needs at least one tensor")
+    native = _native.Plan(list(descriptions), ranks.rank)
+    return _Plan(_key(ranks, sources), native, Replicas(places), Offer(tensors, is_module), set())
+
+
+def _send(ranks: Ranks, weights: _native.Weights, plan: _Plan, buffers: list[memoryview], call: Call) -> dict[str, Any]:
+    def begin() -> str:
+        # A publish that is refused must not fence the model's trainer.
+        if not call.force:
+            _check_fit(weights, plan)
+        return weights.begin(call.step, call.rewind).wait()
+
+    attempt = ranks.on_first(begin)
     try:
-        ranks.on_each(lambda: weights.write(attempt, plan, ranks.rank, buffers).wait())
-        return ranks.on_first(lambda: weights.commit(attempt, plan).wait())
+        ranks.on_each(lambda: weights.write(attempt, plan.native, ranks.rank, buffers).wait())
+        version = ranks.on_first(lambda: weights.commit(attempt, plan.native).wait())
     except Exception:
         if ranks.rank == 0:
             # The next publish cleans up if this fails too.
             with suppress(QuarryError):
                 weights.abort(attempt).wait()
         raise
+    plan.published.clear()
+    plan.published.add(version["id"])
+    return version
 
 
-def _key(stored: Stored) -> object:
-    return stored.name, tuple(stored.slice.offset), stored.slice.tensor.shape, stored.dtype
-
-
-def _stored_type(name: str, tensor: Any, dtype: Any) -> Any:
-    """The 8-bit weights of a quantized model must keep their type, and their scales their precision."""
-    may_be_cast = tensor.is_floating_point() and tensor.dtype.itemsize > 1 and "scale" not in name.rpartition(".")[2]
-    return dtype if dtype is not None and may_be_cast else tensor.dtype
+def _check_fit(weights: _native.Weights, plan: _Plan) -> None:
+    versions = weights.versions().wait()
+    if not versions or (current := versions[-1]["id"]) in plan.published:
+        return
+    try:
+        hold = weights.open(current).wait()
+    except (LostError, VersionNotFoundError):
+        # A new publish is the remedy for a lost version.
+        return
+    try:
+        tensors = {name: TensorInfo(DTYPES[dtype], tuple(shape)) for name, dtype, shape in hold.tensors()}
+    finally:
+        hold.release()
+    check_successor(plan.offer, current, tensors)

@@ -1,16 +1,16 @@
-"""Turns a module or a state dict into slices, and presents those to the native client."""
+"""Turns tensors into slices, and presents those to the native client."""
 
 import json
 import sys
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
 import torch
 
 from .._core.buffers import is_plain, shared
 from ..errors import InvalidArgumentError
-from .checkpoint_names import in_checkpoint_form
-from .slices import Model, Slice
+from .placements import local_slices
+from .slices import Slice
 
 # The names of safetensors.
 DTYPES = {
@@ -40,48 +40,29 @@ class Stored(NamedTuple):
         return is_plain(self.slice.tensor) and self.slice.tensor.dtype == self.dtype
 
 
-def slices_of(model: Model) -> list[tuple[str, Slice]]:
-    """What this process has of each tensor, by its name in a checkpoint. The slices are views."""
-    if isinstance(model, Mapping):
-        return [(name, part) for name, value in model.items() for part in _parts(name, value)]
-    if not isinstance(model, torch.nn.Module):
-        raise TypeError(f"expected a module or a state dict, not {type(model).__name__}")
-
-    while isinstance(model, torch.nn.parallel.DistributedDataParallel) or hasattr(model, "_orig_mod"):
-        model = model._orig_mod if hasattr(model, "_orig_mod") else model.module
-    slices, seen = {}, set()
-    for name, tensor in model.state_dict(keep_vars=True).items():
-        # As in a checkpoint, a tied weight has only its first name.
-        if isinstance(tensor, torch.Tensor) and id(tensor) not in seen:
-            seen.add(id(tensor))
-            [slices[name.replace("_orig_mod.", "")]] = _parts(name, tensor)
-    return in_checkpoint_form(model, slices)
-
-
-def _parts(name: str, value: object) -> Iterator[Slice]:
+def slices_of(name: str, value: object) -> Iterator[Slice]:
+    """What this process has of a value of a state dict. The slices are views."""
     for part in value if isinstance(value, list) else [value]:
         if isinstance(part, Slice):
             if not part.tensor.dim() == len(part.offset) == len(part.shape):
                 raise InvalidArgumentError(f"the slice of {name!r} needs an offset and a length for each dimension")
             yield part._replace(tensor=part.tensor.detach())
-        elif isinstance(part, getattr(sys.modules.get("torch.distributed.tensor"), "DTensor", ())):
-            yield _local_part(name, part)
+        elif is_instance(part, "torch.distributed.tensor", "DTensor"):
+            yield from local_slices(name, part)
         elif isinstance(part, torch.Tensor):
             yield Slice(part.detach(), (0,) * part.dim(), part.shape)
         else:
             raise TypeError(f"expected a tensor or a Slice for {name!r}, not {type(part).__name__}")
 
 
-def _local_part(name: str, tensor: Any) -> Slice:
-    from torch.distributed.tensor._utils import compute_local_shape_and_global_offset
+def is_instance(value: object, module: str, name: str) -> bool:
+    """Imports nothing: a program that has not imported the module has no instance of its class."""
+    return isinstance(value, getattr(sys.modules.get(module), name, ()))
 
-    if any(placement.is_partial() for placement in tensor.placements):
-        raise InvalidArgumentError(f"the ranks have only partial sums of {name!r}: redistribute it first")
-    local = tensor.detach().to_local()
-    if not local.numel():
-        return Slice(local.new_empty((0,) * max(tensor.dim(), 1)), (0,) * tensor.dim(), tensor.shape)
-    _, offset = compute_local_shape_and_global_offset(tensor.shape, tensor.device_mesh, tensor.placements)
-    return Slice(local, offset, tensor.shape)
+
+def is_wide_float(dtype: Any) -> bool:
+    """Whether the type has 16 bits or more, so that its values need no scale."""
+    return bool(dtype.is_floating_point and dtype.itemsize > 1)
 
 
 def describe(slices: Iterable[Stored]) -> str:

@@ -67,8 +67,8 @@ def train_and_publish(policy: Weights, members: list[int]) -> None:
 def fail_on_one_rank(policy: Weights) -> None:
     own = {"w": Slice(torch.ones(1), [dist.get_rank()], [3])}
     with pytest.raises(ConflictError, match="rewind"):
-        policy.publish_async(own, step=0).result(60)
-    assert policy.publish_async(own, step=6).result(60).step == 6
+        policy.publish_async(own, step=0, force=True).result(60)
+    assert policy.publish_async(own, step=6, force=True).result(60).step == 6
 
 
 def test_ranks_publish_beside_their_own_collectives_and_all_learn_of_a_failure(policy: Weights) -> None:

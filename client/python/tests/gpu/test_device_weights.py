@@ -73,7 +73,7 @@ def test_a_tied_weight_is_stored_once_and_fills_both_its_uses(policy: Weights, d
     assert_equal(served.state_dict(), trained.state_dict())
 
     # A state dict has both names.
-    policy.publish(trained.state_dict(), step=2)
+    policy.publish(trained.state_dict(), step=2, force=True)
     assert_equal(read(policy, tied_module(3, device).state_dict()), trained.state_dict())
 
 

@@ -1,0 +1,254 @@
+"""Tiny Transformers models in wrappers and placements. Each rank compares their publish with `save_pretrained`."""
+
+import copy
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any, NamedTuple
+from unittest.mock import patch
+
+import pytest
+import torch
+import torch.distributed as dist
+import transformers
+from peft import IA3Config, LoraConfig, PromptTuningConfig, get_peft_model
+from safetensors.torch import load_file
+from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
+from torch.distributed.fsdp import FullyShardedDataParallel, StateDictType, fully_shard
+from torch.distributed.fsdp.wrap import ModuleWrapPolicy
+from torch.nn.parallel import DistributedDataParallel
+from transformers.distributed import DistributedConfig
+
+from quarry_store import InvalidArgumentError, Weights
+
+Tensors = dict[str, torch.Tensor]
+
+_TEXT = {
+    **{"vocab_size": 64, "hidden_size": 32, "intermediate_size": 48, "num_hidden_layers": 2, "pad_token_id": 0},
+    **{"num_attention_heads": 2, "num_key_value_heads": 2, "head_dim": 16},
+}
+_EXPERTS = _TEXT | {"num_experts_per_tok": 2, "moe_intermediate_size": 24}
+_VISION = {"hidden_size": 32, "intermediate_size": 48}
+FAMILIES: dict[str, tuple[str, dict[str, Any]]] = {
+    "untied": ("llama", _TEXT),
+    "tied": ("qwen3", _TEXT | {"tie_word_embeddings": True}),
+    "renamed experts": ("mixtral", _TEXT | {"num_local_experts": 4}),
+    "experts": ("qwen3_moe", _EXPERTS | {"num_experts": 4}),
+    "float32 router": ("glm4_moe", _EXPERTS | {"n_routed_experts": 4, "first_k_dense_replace": 1}),
+    "interleaved experts": ("llama4_text", _TEXT | {"num_local_experts": 4, "intermediate_size_mlp": 48}),
+    "multimodal": (
+        "llava",
+        {"text_config": _TEXT, "vision_config": _VISION | {"num_hidden_layers": 1, "num_attention_heads": 2}},
+    ),
+    "multimodal experts": (
+        "qwen3_vl_moe",
+        {
+            "text_config": _EXPERTS | {"num_experts": 4},
+            "vision_config": _VISION
+            | {"depth": 1, "num_heads": 2, "out_hidden_size": 32, "deepstack_visual_indexes": [0]},
+        },
+    ),
+}
+
+
+class Policy(torch.nn.Module):
+    """A wrapper such as trainers write."""
+
+    def __init__(self, model: Any, *, has_value_head: bool = False) -> None:
+        super().__init__()
+        self.actor = model
+        self.value_head = torch.nn.Linear(32, 1) if has_value_head else None
+
+
+def auto_class(family: str) -> Any:
+    is_multimodal = "vision_config" in FAMILIES[family][1]
+    return transformers.AutoModelForImageTextToText if is_multimodal else transformers.AutoModelForCausalLM
+
+
+def build(family: str, **settings: Any) -> Any:
+    """No two tensors are equal, also of norms and biases."""
+    torch.manual_seed(0)
+    kind, sizes = FAMILIES[family]
+    model = auto_class(family).from_config(transformers.AutoConfig.for_model(kind, **copy.deepcopy(sizes) | settings))
+    for tensor in model.state_dict().values():
+        tensor.normal_()
+    return model
+
+
+@contextmanager
+def _folder_of(model: Any) -> Iterator[str]:
+    """Each rank saves the model for itself."""
+    with TemporaryDirectory() as folder:
+        with patch.object(type(model), "should_save_on_this_rank", return_value=True):
+            model.save_pretrained(folder)
+        yield folder
+
+
+def saved(model: Any) -> Tensors:
+    with _folder_of(model) as folder:
+        return {name: it.clone() for name, it in load_file(Path(folder, "model.safetensors")).items()}
+
+
+def published(policy: Weights) -> Tensors:
+    with policy.wait(timeout=10) as version:
+        tensors = {name: torch.empty(it.shape, dtype=it.dtype) for name, it in version.tensors.items()}
+        version.read_into(tensors)
+    return tensors
+
+
+def _layers(model: Any) -> list[tuple[str, Any]]:
+    return [(name, it) for name, it in model.named_modules() if type(it).__name__.endswith("DecoderLayer")]
+
+
+def _each_layer(wrap: Callable[[Any], Any], model: Any) -> Any:
+    for name, layer in _layers(model):
+        model.set_submodule(name, wrap(layer))
+    return model
+
+
+def _fsdp2(model: Any, *, is_hybrid: bool = False) -> Any:
+    shape, names = ((2, dist.get_world_size() // 2), ("a", "b")) if is_hybrid else ((dist.get_world_size(),), None)
+    shard = partial(fully_shard, mesh=dist.init_device_mesh("cpu", shape, mesh_dim_names=names))
+    return shard(_each_layer(shard, model))
+
+
+def _fsdp1(model: Any, kind: StateDictType = StateDictType.FULL_STATE_DICT) -> Any:
+    layers = ModuleWrapPolicy({type(it) for _, it in _layers(model)})
+    model = FullyShardedDataParallel(
+        model, auto_wrap_policy=layers, device_id=torch.device("cpu"), use_orig_params=True
+    )
+    FullyShardedDataParallel.set_state_dict_type(model, kind)
+    return model
+
+
+def _lora(model: Any, **settings: Any) -> Any:
+    settings = {"target_modules": ["q_proj", "o_proj"], "init_lora_weights": False} | settings
+    model = get_peft_model(model, LoraConfig(r=4, lora_alpha=12, **settings))
+    for name, tensor in model.named_parameters():
+        if "modules_to_save" in name:
+            tensor.detach().normal_()
+    return model
+
+
+def _lora_of_experts(model: Any) -> Any:
+    fused = sorted({".".join(name.split(".")[-2:]) for name, it in model.named_parameters() if it.dim() == 3})
+    return _lora(model, target_parameters=[it for it in fused if "experts" in it] or None)
+
+
+def _merged_in_place(model: Any) -> Any:
+    model.merge_adapter()
+    return model
+
+
+def _same(model: Any) -> Any:
+    return model
+
+
+class Setup(NamedTuple):
+    place: Callable[[Any], Any] = _same
+    adapt: Callable[[Any], Any] | None = None
+    parallel: dict[str, int] | None = None
+    """The sizes with which Transformers distributes the model."""
+    refusal: str | None = None
+    read_refusal: str | None = None
+
+
+# The wrapper is the same with every backend, and this one imports no compiler.
+_compile = partial(torch.compile, backend="eager")
+_DORA = partial(_lora, use_dora=True)
+SETUPS = {
+    "plain": Setup(),
+    "DDP": Setup(DistributedDataParallel),
+    "compiled": Setup(_compile),
+    "compiled DDP": Setup(lambda it: _compile(DistributedDataParallel(it))),
+    "compiled layers": Setup(partial(_each_layer, _compile)),
+    "checkpointed layers": Setup(partial(_each_layer, checkpoint_wrapper)),
+    "FSDP2": Setup(_fsdp2),
+    "HSDP": Setup(partial(_fsdp2, is_hybrid=True)),
+    "FSDP1": Setup(_fsdp1, read_refusal="FSDP1"),
+    "FSDP1 with sharded state": Setup(partial(_fsdp1, kind=StateDictType.SHARDED_STATE_DICT), refusal="FULL_STATE"),
+    "tensor parallel": Setup(parallel={"tp_size": 2}),
+    "tensor parallel FSDP2": Setup(parallel={"tp_size": 2, "fsdp_size": 2}),
+    "own wrapper": Setup(Policy),
+    "own wrapper in FSDP2": Setup(lambda it: _fsdp2(Policy(it))),
+    "value head": Setup(partial(Policy, has_value_head=True), refusal="value_head.*submodule 'actor'"),
+    "LoRA": Setup(adapt=_lora),
+    "LoRA in DDP": Setup(DistributedDataParallel, _lora),
+    "LoRA in FSDP1": Setup(_fsdp1, _lora, read_refusal="FSDP1"),
+    "LoRA in FSDP2": Setup(_fsdp2, _lora),
+    "LoRA, tensor parallel": Setup(adapt=_lora, parallel={"tp_size": 2}),
+    "LoRA of experts in FSDP2": Setup(_fsdp2, _lora_of_experts),
+    "LoRA of embeddings in FSDP2": Setup(_fsdp2, partial(_lora, target_modules=["embed_tokens", "lm_head"])),
+    "LoRA with a trained head": Setup(adapt=partial(_lora, modules_to_save=["lm_head"])),
+    "LoRA's base model": Setup(lambda it: it.get_base_model(), _lora),
+    "DoRA": Setup(adapt=_DORA, refusal="DoRA.*merge_adapter"),
+    "DoRA after merge_adapter": Setup(_merged_in_place, _DORA),
+    "IA3": Setup(
+        lambda it: get_peft_model(it, IA3Config(target_modules=["q_proj"], feedforward_modules=[])),
+        refusal="ia3.*merge_adapter",
+    ),
+    "prompt tuning": Setup(
+        lambda it: get_peft_model(it, PromptTuningConfig(task_type="CAUSAL_LM", num_virtual_tokens=2)),
+        refusal="prompt_encoder",
+    ),
+}
+
+
+def _distributed(model: Any, family: str, setup: Setup) -> Any:
+    """Loads the model again. Its adapters get the elements that they have in `model`."""
+    with _folder_of(build(family)) as folder:
+        loaded = auto_class(family).from_pretrained(folder, distributed_config=DistributedConfig(**setup.parallel))
+    assert any(hasattr(it, "placements") for it in loaded.parameters())
+    if setup.adapt is not None:
+        loaded, whole = setup.adapt(loaded), model.state_dict()
+        for name, tensor in loaded.state_dict().items():
+            if "lora_" in name:
+                is_divided = hasattr(tensor, "placements")
+                own = whole[name]
+                tensor.copy_(
+                    dist.tensor.distribute_tensor(own, tensor.device_mesh, tensor.placements) if is_divided else own
+                )
+    return loaded
+
+
+def _own_elements(model: Any) -> list[torch.Tensor]:
+    return [(it.to_local() if hasattr(it, "to_local") else it).detach() for it in model.parameters()]
+
+
+def check(policy: Weights, family: str, name: str) -> None:
+    """The publish equals the checkpoint and changes no tensor, and `read_into` restores the model. Or they refuse."""
+    transformers.logging.disable_progress_bar()
+    setup = SETUPS[name]
+    model = (setup.adapt or _same)(build(family))
+    expected = saved(copy.deepcopy(model).merge_and_unload() if setup.adapt else model)
+    model = setup.place(_distributed(model, family, setup) if setup.parallel else model)
+    if refusal := "is tied to" if (family, name) == ("tied", "LoRA of embeddings in FSDP2") else setup.refusal:
+        with pytest.raises(InvalidArgumentError, match=refusal):
+            policy.publish(model, step=0)
+        return
+
+    before = [it.clone() for it in _own_elements(model)]
+    policy.publish(model, step=0)
+    torch.testing.assert_close(published(policy), expected, **({} if setup.adapt else {"rtol": 0, "atol": 0}))
+    torch.testing.assert_close(_own_elements(model), before, rtol=0, atol=0)
+
+    with policy.wait() as version:
+        if refusal := setup.read_refusal or (setup.adapt and setup.place is not _merged_in_place and "LoRA adapter"):
+            with pytest.raises(InvalidArgumentError, match=refusal):
+                version.read_into(model)
+        elif setup.adapt is None:
+            for tensor in _own_elements(model):
+                tensor.zero_()
+            version.read_into(model)
+    torch.testing.assert_close(_own_elements(model), before, rtol=0, atol=0)
+
+
+def check_cast(policy: Weights, family: str, dtype: torch.dtype) -> None:
+    """`dtype` gives the types with which Transformers would load the checkpoint."""
+    model = build(family)
+    with _folder_of(model) as folder:
+        expected = saved(auto_class(family).from_pretrained(folder, dtype=dtype))
+    policy.publish(_fsdp2(model), step=0, dtype=dtype)
+    torch.testing.assert_close(published(policy), expected, rtol=0, atol=0)
