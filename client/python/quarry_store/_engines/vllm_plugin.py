@@ -9,12 +9,12 @@ def register() -> None:
     from vllm.model_executor.model_loader import register_model_loader
     from vllm.v1.engine.core import EngineCoreProc
 
-    from .._weights.live.vllm_gate import quarry_close_gate, quarry_open_gate
+    from .._weights.live.vllm_gate import METHODS
     from .._weights.live.vllm_loader import QuarryLoader
 
     # A second call finds the name taken.
     with suppress(ValueError):
         KVConnectorFactory.register_connector("QuarryConnector", "quarry_store.vllm_connector", "QuarryConnector")
         register_model_loader("quarry")(QuarryLoader)
-    EngineCoreProc.quarry_close_gate = quarry_close_gate
-    EngineCoreProc.quarry_open_gate = quarry_open_gate
+    for method in METHODS:
+        setattr(EngineCoreProc, method.__name__, method)

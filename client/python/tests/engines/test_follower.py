@@ -5,7 +5,8 @@ import os
 import re
 import signal
 import threading
-from collections.abc import Iterator
+import uuid
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from types import SimpleNamespace
 
@@ -13,11 +14,12 @@ import pytest
 import torch
 
 import quarry_store
-from quarry_store import LocalCluster, LostError, TensorInfo, Weights
+from quarry_store import HeldVersion, LocalCluster, LostError, TensorInfo, Version, Weights
 from quarry_store._weights.live.fit import check_fit, check_scales
 from quarry_store._weights.live.follower import Follower
 from quarry_store._weights.live.source import Source
 from quarry_store._weights.live.stage import Needs, Progress, Stage
+from quarry_store._weights.live.tied_head import without_head
 from support import MIB, eventually, frozen, nodes
 
 ROWS = 512
@@ -39,27 +41,33 @@ class TwoRanks:
         self.answers: list[set[int]] = []
         self.numbers: set[int] = set()
         self.during_pause = contextmanager(lambda: iter([None]))
+        self.unloadable: set[str] = set()
+        self.tried: list[str] = []
+        self.is_asleep = False
 
     async def stage(self, version: str) -> list[Progress]:
         return [stage.advance(version) for stage in self.stages]
 
-    async def pause(self) -> None:
-        pass
+    async def pause(self) -> bool:
+        return not self.is_asleep
 
     async def apply(self, version: str) -> None:
+        self.tried.append(version)
         with self.during_pause():
             for stage in self.stages:
                 stage.take(version)
             self.numbers = {n for stage in self.stages for it in stage.slices.values() for n in it.unique().tolist()}
         assert self.numbers != {UNLOADABLE}, "these weights do not fit"
+        assert version not in self.unloadable
 
     async def resume(self) -> None:
-        self.answers.append(self.numbers)
+        if not self.is_asleep:
+            self.answers.append(self.numbers)
 
 
 @contextmanager
-def serving(cluster: LocalCluster) -> Iterator[TwoRanks]:
-    source = Source("quarry://models/policy", str(cluster.file))
+def serving(cluster: LocalCluster, namespace: str = "models") -> Iterator[TwoRanks]:
+    source = Source(f"quarry://{namespace}/policy", str(cluster.file))
     engine, loop = TwoRanks(source), asyncio.new_event_loop()
     follower = Follower(source, engine, None)
     thread = threading.Thread(target=loop.run_forever)
@@ -126,6 +134,89 @@ def test_a_lost_version_leaves_the_server_alone_and_is_reported_to_the_trainer(o
             eventually(lambda: "is lost" in policy.servers()[0].error)
             publish(policy, 2)
             assert engine.answers == [{0}, {2}]
+
+
+@pytest.fixture
+def models(client: quarry_store.Client) -> str:
+    name = f"models-{uuid.uuid4().hex[:8]}"
+    client.create_namespace(name, memory=True, quota_bytes=128 * MIB)
+    return name
+
+
+def reports(policy: Weights, version: Version, is_expected: Callable[[str], bool]) -> None:
+    eventually(lambda: [it for it in policy.servers() if it.version == version.id and is_expected(it.error)])
+
+
+def test_a_refusal_is_final_and_ends_with_its_rollback(
+    cluster: LocalCluster, client: quarry_store.Client, models: str
+) -> None:
+    policy = client.weights(models, "policy")
+    good = policy.publish(state(0), step=0)
+    with serving(cluster, models) as engine:
+        bad = policy.publish(state(UNLOADABLE), step=1)
+        reports(policy, good, lambda it: it.startswith(f"version {bad.id} is refused: it does not load"))
+        policy.activate(good)
+        reports(policy, good, lambda it: not it)
+
+        engine.stages[1].first = {}
+        unfit = policy.publish(state(2), step=2)
+        reports(policy, good, lambda it: it.startswith(f"version {unfit.id} is refused: 4 tensors do not fit"))
+        engine.stages[1].first = None
+        policy.activate(good)
+        reports(policy, good, lambda it: not it)
+        policy.activate(unfit)
+        reports(policy, good, lambda it: unfit.id in it)
+        assert engine.tried == [good.id, bad.id, good.id]
+
+
+def test_a_sleeping_server_is_left_alone_and_after_a_failed_copy_takes_any_kept_version(
+    cluster: LocalCluster, client: quarry_store.Client, models: str
+) -> None:
+    policy = client.weights(models, "policy")
+    first = policy.publish(state(0), step=0)
+    with serving(cluster, models) as engine:
+        engine.is_asleep = True
+        engine.unloadable.add(first.id)
+        kept, bad = policy.publish(state(1), step=1), policy.publish(state(UNLOADABLE), step=2)
+        eventually(lambda: all(it.advance(bad.id)["is_staged"] for it in engine.stages))
+        assert engine.tried == [first.id]
+
+        engine.is_asleep = False
+        reports(policy, kept, lambda it: it.startswith(f"version {bad.id} is refused: "))
+        assert engine.answers[-1] == {1}
+
+
+@pytest.mark.parametrize("pick", [min, max])
+def test_a_start_waits_for_the_version_after_a_lost_one(
+    cluster: LocalCluster, client: quarry_store.Client, models: str, pick: Callable[..., str]
+) -> None:
+    policy, values, loaded = client.weights(models, "policy"), client.namespace(models), state(-1)
+    lost = policy.publish(state(0), step=0)
+    values.delete(pick(values.list(f".weights/policy@{lost.id}")))
+
+    def load(held: HeldVersion) -> None:
+        held.read_into(loaded)
+
+    source = Source(f"quarry://{models}/policy", str(cluster.file))
+    with pytest.raises(quarry_store.DeadlineError, match=f"has lost its version {lost.id}"):
+        source.load_current(None, 0.2, load)
+    trainer = threading.Timer(0.3, policy.publish, [state(1)], {"step": 1})
+    trainer.start()
+    source.load_current(None, 60, load)
+    trainer.join()
+    torch.testing.assert_close(loaded, state(1))
+
+
+def test_a_tied_model_takes_a_head_only_as_a_copy_of_its_embedding(client: quarry_store.Client, models: str) -> None:
+    policy, embedding = client.weights(models, "policy"), torch.rand(100, 16)
+    tensors = {"model.embed_tokens.weight": embedding, "lm_head.weight": embedding.clone()}
+    with policy.open(policy.publish(tensors, step=0)) as held:
+        assert list(without_head(held, 0, 1)) == ["model.embed_tokens.weight"]
+    tensors["lm_head.weight"][-1, -1] += 1
+    with policy.open(policy.publish(tensors, step=1)) as held:
+        without_head(held, 0, 2)
+        with pytest.raises(ValueError, match=r"lm_head\.weight differs from the embedding"):
+            without_head(held, 1, 2)
 
 
 def test_only_a_version_with_the_served_names_and_shapes_fits() -> None:

@@ -20,11 +20,11 @@ from transformers import AutoModelForCausalLM
 
 import quarry_store
 import server as sglang
-from quarry_store import Weights
+from quarry_store import Version, Weights
 from server_process import ExitedError, running
 from support import code_blocks, eventually
 from test_vllm_line import LINE, prompt
-from vllm_models import write_even_heads, write_experts, write_gptq
+from vllm_models import write_even_heads, write_experts, write_gptq, write_tied
 from vllm_server import ENVIRONMENT, Answer, Server, free_port, serve
 from weights import download
 
@@ -151,7 +151,7 @@ def test_requests_neither_fail_nor_mix_versions_even_if_preempted_and_wrong_ones
         good = rig.policy.versions()[-1]
         # The second one retires the served version, to which the server could then not go back.
         for step in 5, 6:
-            wrong = rig.policy.publish({"model.norm.weight": torch.zeros(128)}, step=step)
+            wrong = rig.policy.publish({"model.norm.weight": torch.zeros(128)}, step=step, force=True)
         eventually(lambda: [it for it in rig.policy.servers() if it.version == good.id and wrong.id in it.error])
         assert is_from(checkpoints[-1], answers[0][0], ask(server, answers[0][0]))
 
@@ -180,12 +180,60 @@ def test_a_quantized_model_follows_by_slices_and_refuses_other_quantization(tmp_
                 mib.append(staged_mib(server))
             assert mib[1] < 0.52 * mib[0]
 
-            rig.policy.publish(first | {f"{key}.qweight": first[f"{key}.qweight"].float()}, step=3)
+            rig.policy.publish(first | {f"{key}.qweight": first[f"{key}.qweight"].float()}, step=3, force=True)
             eventually(lambda: [it for it in rig.policy.servers() if "quantization differs" in it.error])
 
-        rig.policy.publish({name: it for name, it in first.items() if name != f"{key}.scales"}, step=4)
+        rig.policy.publish({name: it for name, it in first.items() if name != f"{key}.scales"}, step=4, force=True)
         with pytest.raises(ExitedError, match=f"{key}.qweight .* has no scale"), rig.vllm(*flags, has_kv=False):
             pass
+
+
+def test_a_tied_model_follows_by_slices_waits_for_a_users_pause_and_reloads_without_its_version(tmp_path: Path) -> None:
+    tokens = prompt("tied", 20)
+    write_tied(download(offline=True), tmp_path / "config")
+    model = AutoModelForCausalLM.from_pretrained(tmp_path / "config")
+    files = load_file(tmp_path / "config/model.safetensors")
+    with quarry_store.up(memory="1GiB") as cluster, cluster.connect() as client:
+        client.create_namespace("models", memory=True, quota_bytes=512 << 20)
+        policy = client.weights("models", "policy")
+        policy.publish(files, step=0)
+
+        def train(step: int) -> Version:
+            for parameter in model.parameters():
+                parameter.data += 0.02 * torch.randn_like(parameter)
+            model.save_pretrained(tmp_path / str(step))
+            return policy.publish(model, step=step)
+
+        flags = "--load-format", "quarry", "--model-loader-extra-config", '{"weights": "quarry://models/policy"}'
+        environment = {"QUARRY_CLUSTER": str(cluster.file), "VLLM_PLUGINS": "quarry"}
+        with serve(tmp_path / "config", None, *flags, "--tensor-parallel-size", "2", environment=environment) as server:
+            assert is_from(tmp_path / "config", tokens, ask(server, tokens))
+            served = train(1)
+            policy.wait_until_served(servers=1, timeout=300)
+            assert is_from(tmp_path / "1", tokens, ask(server, tokens))
+            assert staged_mib(server) < 0.52 * served.size / 2**20
+
+            untied = policy.publish(files | {"lm_head.weight": 2 * files["lm_head.weight"]}, step=2)
+            refusal = f"version {untied.id} is refused: lm_head.weight differs"
+            eventually(lambda: policy.servers()[0].error.startswith(refusal), 120)
+            policy.activate(served)
+            eventually(lambda: not policy.servers()[0].error, 120)
+
+            server.request("POST", "/pause")
+            server.request("POST", "/collective_rpc", {"method": "reload_weights"})
+            # A newer version that another server has served retires this one.
+            with policy.report("other") as other:
+                for step in range(3, 7):
+                    newest = train(step)
+                    other.set(newest)
+                    policy.wait_until_served(servers=1, timeout=300)
+            assert served not in policy.versions()
+            assert json.loads(server.request("GET", "/is_paused"))["is_paused"]
+            server.request("POST", "/collective_rpc", {"method": "reload_weights"})
+            assert f"Quarry loaded version {newest.id}" in server.log.read_text()
+            server.request("POST", "/resume")
+            assert is_from(tmp_path / "6", tokens, ask(server, tokens))
+            eventually(lambda: [it for it in policy.servers() if it.name != "other" and it.version == newest.id], 120)
 
 
 def test_sglang_follows_and_keeps_its_kv_under_the_version(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -209,7 +257,11 @@ def test_sglang_follows_and_keeps_its_kv_under_the_version(tmp_path: Path, monke
             imported = rig.policy.versions()[-1]
             checkpoint = rig.train(servers=1)
             assert loaded_tokens(checkpoint) == 0 < loaded_tokens(checkpoint)
+            server.post("/release_memory_occupation")
             rig.policy.activate(imported)
+            with pytest.raises(quarry_store.DeadlineError):
+                rig.policy.wait_until_served(servers=1, timeout=5)
+            server.post("/resume_memory_occupation")
             rig.policy.wait_until_served(servers=1)
             assert loaded_tokens(tmp_path / "base") > 0
             assert "summed the model's tensors" not in server.log.read_text()

@@ -26,6 +26,16 @@ def write_even_heads(original: Path, folder: Path) -> None:
     _write_random(original, folder, "llama")
 
 
+def write_tied(original: Path, folder: Path) -> None:
+    """A random Llama with a tied head, whose files still have a copy of it."""
+    from safetensors.torch import load_file, save_file
+
+    _write_random(original, folder, "llama", tie_word_embeddings=True)
+    tensors = {name: it.clone() for name, it in load_file(folder / "model.safetensors").items()}
+    head = {"lm_head.weight": tensors["model.embed_tokens.weight"].clone()}
+    save_file(tensors | head, folder / "model.safetensors", {"format": "pt"})
+
+
 def write_experts(original: Path, folder: Path) -> None:
     """A random mixture of experts."""
     _write_random(original, folder, "qwen3_moe", num_experts=4, num_experts_per_tok=2, moe_intermediate_size=_WIDTH)
@@ -33,12 +43,17 @@ def write_experts(original: Path, folder: Path) -> None:
 
 def write_gptq(original: Path, folder: Path, seed: int) -> None:
     """A Llama whose projections are random 4-bit weights with random scales. It runs only in 16 bits."""
+    write_even_heads(original, folder)
+    quantize_by_gptq(folder, seed)
+
+
+def quantize_by_gptq(folder: Path, seed: int) -> None:
+    """Replaces a model's projections by random quantized ones."""
     import torch
     from safetensors.torch import load_file, save_file
 
     group = 32
     gptq = {"quant_method": "gptq", "bits": 4, "group_size": group, "desc_act": False, "sym": True}
-    write_even_heads(original, folder)
     config = json.loads((folder / "config.json").read_text())
     (folder / "config.json").write_text(json.dumps(config | {"quantization_config": gptq}))
     tensors = load_file(folder / "model.safetensors")

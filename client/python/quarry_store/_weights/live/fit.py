@@ -15,17 +15,26 @@ _WEIGHTS = ("weight", "qweight", "weight_packed")
 _SCALES = ("weight_scale", "weight_scale_inv", "scales")
 
 
+class UnfitError(ValueError):
+    """A model cannot take a version, and another try would not change that."""
+
+
+def refusal(version: str, cause: object) -> str:
+    """`wait_until_served` knows a refusal that cannot change by this beginning. No other error may have it."""
+    return f"version {version} is refused: {cause}"
+
+
 def check_fit(config: Any, loaded: dict[str, TensorInfo], offered: dict[str, TensorInfo]) -> None:
-    """Raises unless both have the same names, shapes and quantized types. `config` is from Transformers."""
+    """Raises unless both have the same names, shapes and quantized types. `config` is from Transformers, or None."""
     shapes = [{name: info.shape for name, info in it.items() if _is_used(config, name)} for it in (loaded, offered)]
     differing = sorted(name for name in {*shapes[0], *shapes[1]} if shapes[0].get(name) != shapes[1].get(name))
     if differing:
         old, new = (it.get(differing[0], "absent") for it in shapes)
-        raise ValueError(f"{len(differing)} tensors do not fit the served ones: {differing[0]} is {new}, not {old}")
+        raise UnfitError(f"{len(differing)} tensors do not fit the served ones: {differing[0]} is {new}, not {old}")
     for name in shapes[0]:
         had, has = loaded[name], offered[name]
         if has.dtype != had.dtype and not (_is_plain(has) and _is_plain(had)):
-            raise ValueError(f"a tensor's quantization differs: {name} is {has.dtype}, not {had.dtype}")
+            raise UnfitError(f"a tensor's quantization differs: {name} is {has.dtype}, not {had.dtype}")
 
 
 def check_scales(config: Any, tensors: dict[str, TensorInfo]) -> None:
@@ -38,7 +47,7 @@ def check_scales(config: Any, tensors: dict[str, TensorInfo]) -> None:
     parents = {module.rpartition(".")[0] for module in scaled}
     for name, (module, _, kind) in names.items():
         if kind in _WEIGHTS and module.rpartition(".")[0] in parents and _is_plain(tensors[name]) == (module in scaled):
-            raise ValueError(f"{name} is {tensors[name].dtype}, but has {'a' if module in scaled else 'no'} scale")
+            raise UnfitError(f"{name} is {tensors[name].dtype}, but has {'a' if module in scaled else 'no'} scale")
 
 
 def _is_plain(info: TensorInfo) -> bool:

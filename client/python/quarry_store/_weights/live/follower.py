@@ -1,19 +1,20 @@
 """Moves one server to each new version: all ranks stage it, and only then the server pauses and copies.
 
-A server that cannot stage a version keeps serving its own, and tries again. One whose copy fails has no usable weights.
-It stays paused, and goes back to the version that it had, or on to a newer one.
+A server that cannot stage a version keeps serving its own, and tries again, unless the version does not fit. One whose
+copy fails has no usable weights. It stays paused until it has loaded another kept version.
 """
 
 import asyncio
 import socket
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Protocol
 
 from ..._core.calls import in_thread, run
-from ...errors import DeadlineError
-from .source import Source, logger
+from ...errors import ConfigurationError, DeadlineError
+from .fit import UnfitError, refusal
+from .source import START_SECONDS, Source, logger
 from .stage import Progress
 
 _POLL_SECONDS_MIN, _POLL_SECONDS_MAX = 0.01, 0.25
@@ -28,14 +29,17 @@ class Engine(Protocol):
     async def stage(self, version: str) -> Sequence[Progress]:
         """The result of `Stage.advance` on each rank."""
 
-    async def pause(self) -> None:
-        """Lets running requests finish, makes new ones wait, and empties the caches."""
+    async def pause(self) -> bool:
+        """Lets running requests finish, makes new ones wait, and empties the caches.
+
+        Returns false if a user has paused the engine or put it to sleep. `resume` follows in any case.
+        """
 
     async def apply(self, version: str) -> None:
         """Copies the staged version into the model."""
 
     async def resume(self) -> None:
-        """Ends the pause."""
+        """Ends the pause, but not that of a user."""
 
 
 @dataclass
@@ -44,22 +48,36 @@ class _State:
     """The last version that all ranks have loaded."""
     is_paused: bool = False
     """Whether a copy has begun and not succeeded. The model then has no usable weights."""
-    rejected: str | None = None
-    """The version whose copy has failed. It is not tried again."""
-    why_rejected: str = ""
+    current: str | None = None
+    """The model's current version, as last seen."""
+    failure: str = ""
+    """Why the last try for the current version has failed."""
+    refusals: dict[str, str] = field(default_factory=dict)
+    """The versions that do not fit or whose copy has failed. They are not tried again."""
 
     @property
     def served(self) -> str | None:
         return None if self.is_paused else self.loaded
 
-    def is_new(self, version: str | None) -> bool:
-        return version not in (self.served, self.rejected)
+    @property
+    def error(self) -> str:
+        return self.refusals.get(self.current or "", self.failure)
+
+    def see(self, current: str) -> None:
+        if current != self.current or current == self.served:
+            self.current, self.failure = current, ""
 
     def serve(self, version: str) -> None:
-        # A server that has only gone back still reports why.
-        if version != self.loaded:
-            self.rejected, self.why_rejected = None, ""
+        if version == self.current:
+            self.failure = ""
+            if version != self.loaded:
+                self.refusals.clear()
         self.loaded, self.is_paused = version, False
+
+    def ways_back(self, kept: Sequence[str]) -> list[str]:
+        """The versions for a server without weights to try: the current one, its own, and then the newest first."""
+        usable = [it for it in reversed(kept) if it not in self.refusals]
+        return sorted(usable, key=lambda it: (it != self.current, it != self.loaded))
 
 
 class Follower:
@@ -68,14 +86,21 @@ class Follower:
     def __init__(self, source: Source, engine: Engine, version: str | None) -> None:
         self._source, self._engine = source, engine
         self._state = _State(version)
+        self._retry_seconds = _RETRY_SECONDS_MIN
 
-    async def start(self, port: int) -> None:
+    async def start(self, port: int, timeout: float = START_SECONDS) -> None:
         """Enters the server in the model's list, and follows in the background. Without weights, it first gets some."""
         weights = await in_thread(lambda: self._source.weights)
         self._reporter = await in_thread(lambda: weights.report(f"{socket.gethostname()}:{port}"[-_NAME_BYTES_MAX:]))
-        self._reporter.set(self._state.served)
+        self._report()
+        deadline = time.monotonic() + timeout
         while self._state.served is None:
-            await self._advance()
+            if self._state.refusals:
+                raise ConfigurationError(self._state.error)
+            if time.monotonic() > deadline:
+                cause = self._state.error or "publish or import one"
+                raise DeadlineError(f"this server has got no version of {self._source.url}: {cause}")
+            await self._try_to_advance()
         self._task = asyncio.create_task(self._follow())
 
     def stop(self) -> None:
@@ -83,54 +108,90 @@ class Follower:
         self._reporter.close()
 
     async def _follow(self) -> None:
-        pause = _RETRY_SECONDS_MIN
         while True:
-            try:
-                await self._advance()
-                pause = _RETRY_SECONDS_MIN
-            except Exception as error:
-                served = self._state.served
-                state = f"keeps version {served}" if served else "is paused without weights"
-                logger.warning("Quarry: this server %s: %s", state, error)
-                self._reporter.set(served, error=str(error) or repr(error))
-                await self._wait_for_change(pause)
-                pause = min(2 * pause, _RETRY_SECONDS_MAX)
+            await self._try_to_advance()
+
+    async def _try_to_advance(self) -> None:
+        try:
+            await self._advance()
+            self._retry_seconds = _RETRY_SECONDS_MIN
+        except Exception as error:
+            self._state.failure = str(error) or repr(error)
+            self._warn(self._state.failure)
+            await self._wait_for_change(self._retry_seconds)
+            self._retry_seconds = min(2 * self._retry_seconds, _RETRY_SECONDS_MAX)
 
     async def _advance(self) -> None:
-        version = await self._next_version()
-        if version is None:
+        state, current = self._state, await self._watch(None, _WATCH_SECONDS)
+        if current is None:
             return
-        await self._stage(version)
+        state.see(current)
+        self._report()
+        if state.is_paused:
+            await self._recover()
+        elif current == state.served or current in state.refusals:
+            await self._watch(current, _WATCH_SECONDS)
+        else:
+            await self._switch(current)
 
-        state, began = self._state, time.monotonic()
-        if not state.is_paused:
+    async def _recover(self) -> None:
+        kept = await run(self._source.weights._native.versions())
+        failures = []
+        for version in self._state.ways_back([it["id"] for it in kept]):
             try:
-                await self._engine.pause()
-            except Exception:
-                await self._engine.resume()
-                raise
-            state.is_paused = True
+                await self._switch(version)
+            except Exception as error:
+                failures.append(str(error))
+            if not self._state.is_paused:
+                return
+        raise RuntimeError("; ".join(["no kept version loads, so publish another", *failures]))
+
+    async def _switch(self, version: str) -> None:
+        try:
+            await self._stage(version)
+        except UnfitError as error:
+            self._refuse(version, str(error))
+            return
+
+        began = time.monotonic()
+        if not self._state.is_paused and not await self._pause(version):
+            # By the time that the user resumes, another version may be current.
+            await asyncio.sleep(_POLL_SECONDS_MAX)
+            return
         drained = time.monotonic()
         try:
             await self._engine.apply(version)
         except Exception as error:
-            state.rejected, state.why_rejected = version, f"version {version} does not load: {error}"
-            raise RuntimeError(state.why_rejected) from error
+            self._refuse(version, f"it does not load: {error}")
+            return
         await self._engine.resume()
 
-        state.serve(version)
-        self._reporter.set(version, error=state.why_rejected)
+        self._state.serve(version)
+        self._report()
         times = drained - began, time.monotonic() - drained
         logger.info("Quarry: serving version %s. Requests drained for %.2f s, and paused for %.2f s.", version, *times)
 
-    async def _next_version(self) -> str | None:
-        """The version to switch to, if there is one within some time."""
-        current = await self._watch(None, _WATCH_SECONDS)
-        if not self._state.is_new(current):
-            if self._state.is_paused and self._state.loaded is not None:
-                return self._state.loaded
-            current = await self._watch(current, _WATCH_SECONDS)
-        return current if self._state.is_new(current) else None
+    async def _pause(self, version: str) -> bool:
+        try:
+            # During the drain, a user's reload may have used the stage.
+            if await self._engine.pause():
+                self._state.is_paused = all(it["is_staged"] for it in await self._engine.stage(version))
+        finally:
+            if not self._state.is_paused:
+                await self._engine.resume()
+        return self._state.is_paused
+
+    def _refuse(self, version: str, cause: str) -> None:
+        self._state.refusals[version] = refusal(version, cause)
+        self._warn(self._state.refusals[version])
+
+    def _warn(self, error: str) -> None:
+        served = self._state.served
+        logger.warning("Quarry: this server %s: %s", f"keeps version {served}" if served else "has no weights", error)
+        self._report()
+
+    def _report(self) -> None:
+        self._reporter.set(self._state.served, error=self._state.error)
 
     async def _wait_for_change(self, seconds: float) -> None:
         """Waits before another try, unless the model gets a new version."""
@@ -152,6 +213,8 @@ class Follower:
             ranks = await self._engine.stage(version)
             if all(it["is_staged"] for it in ranks):
                 return
+            if unfit := [it["failure"] or "" for it in ranks if it["is_unfit"]]:
+                raise UnfitError(min(unfit))
             if failures := [it["failure"] for it in ranks if it["failure"]]:
                 raise RuntimeError(f"version {version} is not staged: {min(failures)}")
             await asyncio.sleep(min(_POLL_SECONDS_MIN + (time.monotonic() - began) / 20, _POLL_SECONDS_MAX))

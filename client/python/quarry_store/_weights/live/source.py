@@ -1,20 +1,21 @@
 """The model that a server follows, and the choice of the version with which all its ranks start."""
 
 import logging
-import math
 import re
 import signal
 import threading
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import cached_property
 from typing import Any
 
 from ..._cluster.client import connect
 from ..._core.settings import Options
 from ..._kv.identity.digest import show_log
-from ...errors import ConfigurationError, DeadlineError, VersionNotFoundError
+from ...errors import ConfigurationError, DeadlineError, LostError, VersionNotFoundError
 from ..handle import HeldVersion, Weights
+from .fit import UnfitError, refusal
 
 START_SECONDS = 1800.0
 """How long a server waits for the model's first version, by default."""
@@ -59,24 +60,56 @@ class Source:
         """Connects at its first use."""
         return connect(self._cluster, **self._options).weights(*self._names)
 
-    @_interruptible()
-    def hold_current(self, group: Any, timeout: float) -> HeldVersion:
-        """Holds the same version on all ranks of a process group."""
+    def load_current(self, group: Any, timeout: float, load: Callable[[HeldVersion], None]) -> None:
+        """Loads the same version on all ranks of a process group. If that is lost, it waits for the next one."""
+        deadline, lost = time.monotonic() + timeout, None
+        while True:
+            with self.hold_current(group, deadline - time.monotonic(), lost) as held:
+                if self.try_load(group, held, load):
+                    return
+                lost = held.id
+
+    def try_load(self, group: Any, held: HeldVersion, load: Callable[[HeldVersion], None]) -> bool:
+        """Returns whether all ranks have loaded a first version. They have not if the cluster has lost a part."""
         from ..._core.ranks import Ranks
 
-        ranks = Ranks(group)
-        held: list[HeldVersion] = []
-        for _ in range(math.ceil(timeout / _MEETING_SECONDS)):
-            if version := ranks.on_first(lambda: self._current(min(timeout, _MEETING_SECONDS))):
-                # A fast trainer may retire the version before the last rank holds it.
-                with suppress(VersionNotFoundError):
-                    ranks.on_each(lambda: held.append(self.weights.open(version)))
-                    return held[-1]
-        raise DeadlineError(f"{self.url} has no version: publish or import one")
-
-    def _current(self, timeout: float) -> str | None:
         try:
-            return str(self.weights._native.watch(None, timeout).wait()["id"])
+            Ranks(group).on_each(lambda: load(held))
+        except UnfitError as error:
+            raise ConfigurationError(refusal(held.id, error)) from None
+        except LostError as error:
+            logger.warning("Quarry: %s", error)
+            return False
+        return True
+
+    @_interruptible()
+    def hold_current(self, group: Any, timeout: float, lost: str | None = None) -> HeldVersion:
+        """Holds the same version on all ranks of a process group, other than the `lost` one."""
+        from ..._core.ranks import Ranks
+
+        ranks, deadline = Ranks(group), time.monotonic() + timeout
+        held: list[HeldVersion] = []
+        while True:
+            version = ranks.on_first(lambda: self._current(lost, deadline))  # noqa: B023
+            try:
+                if version:
+                    ranks.on_each(lambda: held.append(self.weights.open(version)))  # noqa: B023
+                    return held[-1]
+            except LostError:
+                lost = version
+            except VersionNotFoundError:
+                # A fast trainer may retire the version before the last rank holds it.
+                pass
+            while held:
+                held.pop().release()
+
+    def _current(self, lost: str | None, deadline: float) -> str | None:
+        seconds = max(min(deadline - time.monotonic(), _MEETING_SECONDS), 0)
+        try:
+            return str(self.weights._native.watch(lost, seconds).wait()["id"])
         except DeadlineError as error:
+            if time.monotonic() >= deadline:
+                found = f"has lost its version {lost}" if lost else "has no version"
+                raise DeadlineError(f"{self.url} {found}: publish or import one") from error
             logger.info("Quarry waits for a version of %s, and the server starts once it has one (%s)", self.url, error)
             return None

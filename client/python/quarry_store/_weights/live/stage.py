@@ -3,14 +3,16 @@
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import Future
+from types import SimpleNamespace
 from typing import Any, TypeAlias, TypedDict
 
 from ..._core.background import in_background
 from ..._core.device import on_host
 from ..handle import HeldVersion
 from ..slices import Slice, TensorInfo
-from .fit import check_fit
+from .fit import UnfitError, check_fit
 from .source import Source, logger
+from .tied_head import is_tied, without_head
 
 Box: TypeAlias = tuple[tuple[int, int], ...]
 """The start and the end of a slice in each dimension."""
@@ -26,6 +28,8 @@ class Progress(TypedDict):
 
     is_staged: bool
     failure: str | None
+    is_unfit: bool
+    """Whether the failure would be the same at another try."""
 
 
 def whole(info: TensorInfo) -> Box:
@@ -59,25 +63,36 @@ class Stage:
     def __init__(self, source: Source, needs: Needs, *, reuses_memory: bool, device: Any = None) -> None:
         self._source, self._needs, self._reuses_memory, self._device = source, needs, reuses_memory, device
         self._job: tuple[str, Future[None]] | None = None
-        self._first: tuple[Any, dict[str, TensorInfo]] | None = None
+        self._config = SimpleNamespace(tie_word_embeddings=False)
+        self._share = 0, 1
+        self.first: dict[str, TensorInfo] | None = None
+        """The tensors with which the model has started. Once it is set, only versions that fit them are staged."""
         self.tensors: dict[str, TensorInfo] = {}
-        """All tensors of the staged version."""
+        """The tensors of the staged version that the model loads."""
         self.slices: dict[tuple[str, Box], Any] = {}
 
-    def expect(self, config: Any, first: HeldVersion) -> None:
-        """From now on, stages only versions that fit the one with which the model has started."""
-        self._first = config, first.tensors
+    def serve(self, config: Any, model: Any, rank: int, ranks: int) -> None:
+        """Names the model, before its first load. `config` is from Transformers, and an engine may change it later."""
+        layers = getattr(config, "num_hidden_layers", None)
+        self._config = SimpleNamespace(tie_word_embeddings=is_tied(config, model), num_hidden_layers=layers)
+        self._share = rank, ranks
+
+    def admit(self, version: HeldVersion) -> dict[str, TensorInfo]:
+        """Returns the tensors that the model loads of a version, or raises `UnfitError`."""
+        if self.first is not None:
+            check_fit(self._config, self.first, version.tensors)
+        return without_head(version, *self._share) if self._config.tie_word_embeddings else version.tensors
 
     def advance(self, version: str) -> Progress:
         """Starts to fetch a version, and never waits. After a failure, the next call starts again."""
         if self._job is None or (self._job[0] != version and self._job[1].done()):
             self._job = version, in_background(lambda: self._open_and_fetch(version))
         if self._job[0] != version or not self._job[1].done():
-            return Progress(is_staged=False, failure=None)
+            return Progress(is_staged=False, failure=None, is_unfit=False)
         if error := self._job[1].exception():
             self._job = None
-            return Progress(is_staged=False, failure=str(error) or repr(error))
-        return Progress(is_staged=True, failure=None)
+            return Progress(is_staged=False, failure=str(error) or repr(error), is_unfit=isinstance(error, UnfitError))
+        return Progress(is_staged=True, failure=None, is_unfit=False)
 
     def fill(self, version: HeldVersion) -> None:
         """Fetches a version on this thread, after any fetch that is still running."""
@@ -94,14 +109,12 @@ class Stage:
 
     def _open_and_fetch(self, version: str) -> None:
         with self._source.weights.open(version) as held:
-            if self._first is not None:
-                check_fit(*self._first, held.tensors)
             self._fetch(held)
 
     def _fetch(self, version: HeldVersion) -> None:
         began = time.monotonic()
         spare = self.slices if self._reuses_memory else {}
-        self.tensors, self.slices = version.tensors, {}
+        self.tensors, self.slices = self.admit(version), {}
         targets: dict[str, list[Slice]] = {}
         for name, boxes in self._needs(self.tensors).items():
             dtype, shape = self.tensors[name]

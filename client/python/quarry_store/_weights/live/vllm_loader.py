@@ -10,11 +10,12 @@ class QuarryLoader(BaseModelLoader):
         """Nothing is stored on disk."""
 
     def load_model(self, vllm_config: Any, model_config: Any, prefix: str = "") -> Any:
-        from .vllm_rank import Rank
+        from .vllm_rank import Rank, tied_as_configured
 
-        self.rank = Rank(vllm_config, model_config)
-        model = super().load_model(vllm_config, model_config, prefix)
-        self.rank.load_after_processing(model)
+        with tied_as_configured(model_config):
+            self.rank = Rank(vllm_config, model_config)
+            model = super().load_model(vllm_config, model_config, prefix)
+            self.rank.load_after_processing(model)
         return model
 
     def load_weights(self, model: Any, model_config: Any) -> None:

@@ -4,26 +4,29 @@ vLLM can plan only within a reload. An unquantized model is therefore built empt
 from whole tensors, because its post-processing needs real values, and gets its plan with the first update.
 """
 
-import re
+import copy
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
 from typing import Any, TypeAlias
 
 import torch
 
 from ..._core import device
 from ..._engines.releases import Engine
-from ...errors import ConfigurationError
+from ...errors import ConfigurationError, VersionNotFoundError
 from ..handle import HeldVersion
 from ..slices import Slice, TensorInfo
+from .coverage import Coverage
 from .fit import check_scales
 from .source import logger
-from .stage import Box, Progress, Stage, stream, whole, whole_tensors
+from .stage import Box, Progress, Stage, stream, whole
 from .vllm_settings import Settings
 
 VLLM = Engine("vLLM", "vllm", (0, 36), (0, 36), why_not_older="cannot plan which slices of the weights a rank needs")
 
-with VLLM.importing():
+with VLLM.importing("vllm.v1.engine.core:EngineCore._reset_caches"):
     from vllm import envs
     from vllm.distributed import get_world_group
     from vllm.distributed.weight_transfer.base import ParamMeta
@@ -36,10 +39,9 @@ with VLLM.importing():
         mark_loaded,
         reloads_directly,
     )
+    from vllm.model_executor.model_loader.reload.layerwise import get_layerwise_info
+    from vllm.model_executor.model_loader.reload.meta import materialize_meta_tensor
     from vllm.v1.worker.worker_base import WorkerBase
-
-# Quantization adds further parameters, which a checkpoint need not have.
-_WEIGHT_OR_SCALE = re.compile(r"[._](q?weight|weight_packed|(?P<scale>weight_scale(_inv)?|scales))$")
 
 _Parts: TypeAlias = dict[str, list[tuple[Box, Any]]]
 """For each tensor that the plan covers: its slices, each with the model's memory for it."""
@@ -61,8 +63,9 @@ class Rank:
         self._planned: dict[str, TensorInfo] = {}
         # The tensors and the slices of the last plan, which hold even if its targets have moved.
         self._sliced: tuple[dict[str, TensorInfo], dict[str, Sequence[Box]]] = {}, {}
-        # The parameters that the first version must fill, until it is loaded.
-        self._required: list[str] = []
+        # The names of the model's parameters before their post-processing.
+        self._parameters: list[str] = []
+        self._first: dict[str, TensorInfo] = {}
         self._zero_points: dict[Any, Any] = {}
         self._starts_empty = model_config.quantization is None and direct_reload_enabled()
         self._applying: str | None = None
@@ -70,22 +73,24 @@ class Rank:
         """The version that the model has, unless a copy has failed."""
 
     def load_before_processing(self, model: Any) -> None:
-        is_quantized = self._config.quantization is not None
-        # The scales of the KV cache have defaults.
-        names = [name for name, it in model.named_parameters() if it.numel() > 1]
-        self._required = [name for name in names if not is_quantized or _is_in_checkpoints(model, name)]
-        if not self._starts_empty:
-            with self._hold_current() as held:
-                if is_quantized:
-                    check_scales(self._config.hf_config, held.tensors)
-                self._check_loaded(model, model.load_weights(stream(held, held.tensors)))
-                self._zero_points = {it: it.qzeros for it in model.modules() if "qzeros" in it._parameters}
-                self._record(held.id)
+        world, timeout = get_world_group(), self._settings.start_timeout
+        self._parameters = [name for name, _ in model.named_parameters(remove_duplicate=False)]
+        self._stage.serve(self._config.hf_config, model, world.rank_in_group, world.world_size)
+        if self._starts_empty:
+            return
+        load = partial(self._load_whole, model)
+        if any(it.is_meta for it in model.parameters()):
+            # Online quantization processes each layer as it arrives, so only a reload can replace a lost version.
+            with self._source.hold_current(world.cpu_group, timeout) as held:
+                self._starts_empty = not self._source.try_load(world.cpu_group, held, load)
+        else:
+            self._source.load_current(world.cpu_group, timeout, load)
 
     def load_after_processing(self, model: Any) -> None:
         if self._starts_empty:
-            with self._hold_current() as held:
-                self._load(model, held.id, held)
+            group, timeout = get_world_group().cpu_group, self._settings.start_timeout
+            self._source.load_current(group, timeout, lambda held: self._load(model, held.id, held))
+        self._stage.first = self._first
 
     def reload(self, model: Any) -> None:
         """Copies the staged version. If a user has asked for the reload, it fetches the loaded one again."""
@@ -94,43 +99,83 @@ class Rank:
             raise ConfigurationError("this server loads its weights from Quarry, so it takes no weights_path")
         if self._applying is not None:
             self._load(model, self._applying, None)
-        else:
-            with self._source.weights.open(self.version or "") as held:
-                self._stage.fill(held)
-            self._load(model, held.id, None)
+            return
+        if self.version is None or self.successor():
+            raise VersionNotFoundError(
+                f"cannot reload version {self.version}, which {self._source.url} no longer keeps: "
+                "restart the server, or pause one that follows before the call, which then loads the current version"
+            )
+        self._fetch(self.version)
+        self._load(model, self.version, None)
+
+    def successor(self) -> str | None:
+        """The current version, if the model's own is no longer kept."""
+        try:
+            if self.version is not None:
+                self._source.weights.open(self.version).release()
+                return None
+        except VersionNotFoundError:
+            pass
+        with self._source.weights.wait(timeout=0) as held:
+            return held.id
 
     def stage(self, version: str) -> Progress:
         return self._stage.advance(version)
 
-    def apply(self, worker: Any, version: str) -> None:
-        self._stage.take(version)
+    def apply(self, worker: Any, version: str, fetches: bool = False) -> None:
+        if fetches:
+            self._fetch(version)
+        else:
+            self._stage.take(version)
         self._applying = version
         try:
             worker.reload_weights()
         finally:
             self._applying = None
 
-    def _hold_current(self) -> HeldVersion:
-        held = self._source.hold_current(get_world_group().cpu_group, self._settings.start_timeout)
-        self._stage.expect(self._config.hf_config, held)
-        return held
+    def _fetch(self, version: str) -> None:
+        with self._source.weights.open(version) as held:
+            self._stage.fill(held)
 
     def _needs(self, tensors: dict[str, TensorInfo]) -> dict[str, Sequence[Box]]:
         planned, boxes = self._sliced
-        return boxes if tensors == planned else whole_tensors(tensors)
+        return {name: boxes[name] if planned.get(name) == info else [whole(info)] for name, info in tensors.items()}
+
+    def _load_whole(self, model: Any, held: HeldVersion) -> None:
+        tensors = self._stage.admit(held)
+        with self._checked_as_first(model, tensors) as reported:
+            reported.update(model.load_weights(stream(held, tensors)) or ())
+        self._zero_points = {it: it.qzeros for it in model.modules() if "qzeros" in it._parameters}
+        self._record(held.id)
+
+    @contextmanager
+    def _checked_as_first(self, model: Any, tensors: dict[str, TensorInfo]) -> Iterator[set[str]]:
+        """Surrounds a load, which adds the parameters that the model reports. Later versions have the same names."""
+        reported: set[str] = set()
+        if self._stage.first is not None:
+            yield reported
+            return
+        if self._config.quantization is not None:
+            check_scales(self._config.hf_config, tensors)
+        with Coverage(model, self._parameters, tensors, _quantizes_online) as coverage:
+            yield reported
+            coverage.check(reported, _replay)
+        self._first = tensors
 
     @torch.no_grad()  # type: ignore[untyped-decorator]
     def _load(self, model: Any, version: str, unstaged: HeldVersion | None) -> None:
+        tensors = self._stage.admit(unstaged) if unstaged else self._stage.tensors
         self.version = None
         self._restore_zero_points(model)
         start_reload(model)
         _forget_packing_kernels(model)
-        tensors = unstaged.tensors if unstaged else self._stage.tensors
-        if tensors != self._planned:
-            self._plan, self._planned = None, {}
-            self._plan, self._planned = _plan(model, tensors), tensors
-            self._sliced = tensors, _boxes(self._plan, tensors)
-        self._check_loaded(model, self._fill(model, tensors, unstaged))
+        with self._checked_as_first(model, tensors) as reported:
+            # Planning also writes the constants of a loader, such as a bias of zero that checkpoints omit.
+            if tensors != self._planned or self._stage.first is None:
+                self._plan, self._planned = None, {}
+                self._plan, self._planned = _plan(model, tensors), tensors
+                self._sliced = tensors, _boxes(self._plan, tensors)
+            reported.update(self._fill(model, tensors, unstaged))
         try:
             finish_reload(model, self._config, self._device)
         finally:
@@ -145,8 +190,8 @@ class Rank:
                 if not hasattr(module, "qzeros"):
                     module.register_parameter("qzeros", parameter)
 
-    def _fill(self, model: Any, tensors: dict[str, TensorInfo], unstaged: HeldVersion | None) -> set[str] | None:
-        """Returns the names of the parameters that it has written, if the model reports them."""
+    def _fill(self, model: Any, tensors: dict[str, TensorInfo], unstaged: HeldVersion | None) -> Iterable[str]:
+        """Returns the parameters that the model's own loader reports."""
         planned = {name: it for name in tensors if self._plan and (it := self._plan.get_dest(name)) is not None}
         unplanned = [name for name in tensors if name not in planned]
         if unstaged:
@@ -164,10 +209,7 @@ class Rank:
         loaded = {f"{it.module}.{it.tensor}".lstrip(".") for name in planned for it in self._plan.entries[name].writes}
         for name in loaded:
             mark_loaded(model, name)
-        if not unplanned:
-            return loaded
-        reported = model.load_weights(rest)
-        return None if reported is None else loaded.union(reported)
+        return (model.load_weights(rest) or ()) if unplanned else ()
 
     def _staged(self, name: str, box: Box) -> Any:
         slices = self._stage.slices
@@ -176,19 +218,29 @@ class Rank:
         # The plan is newer than the fetch.
         return slices[name, whole(self._stage.tensors[name])][tuple(slice(*ends) for ends in box)]
 
-    def _check_loaded(self, model: Any, loaded: set[str] | None) -> None:
-        """A parameter that the first version lacks would keep any content. Later versions must have the same names."""
-        required, self._required = self._required, []
-        if loaded is None or not required:
-            return
-        parameters = dict(model.named_parameters(remove_duplicate=False))
-        written = {id(parameters[name]) for name in loaded if name in parameters}
-        if missing := [name for name in required if name in parameters and id(parameters[name]) not in written]:
-            raise ConfigurationError(f"the version lacks {len(missing)} of the model's weights, such as {missing[0]}")
-
     def _record(self, version: str) -> None:
         self.version = version
         logger.info("Quarry loaded version %s of %s.", version, self._source.url)
+
+
+@contextmanager
+def tied_as_configured(config: Any) -> Iterator[None]:
+    """Surrounds the creation of a model. vLLM has untied its head if the folder's files have one, which are not loaded.
+
+    The model keeps a tied copy of the configuration. The engine's own stays equal in all its processes.
+    """
+    if not config.word_embeddings_untied_by_checkpoint:
+        yield
+        return
+    untied = config.hf_config, config.hf_text_config
+    config.hf_config, config.hf_text_config = copy.deepcopy(untied)
+    config.hf_config.tie_word_embeddings = config.hf_text_config.tie_word_embeddings = True
+    config.word_embeddings_untied_by_checkpoint = False
+    try:
+        yield
+    finally:
+        config.hf_config, config.hf_text_config = untied
+        config.word_embeddings_untied_by_checkpoint = True
 
 
 def _read(version: HeldVersion, planned: _Parts) -> None:
@@ -231,11 +283,22 @@ def _has_moved(model: Any, plan: Any) -> bool:
     return any(it.untyped_storage().data_ptr() not in memory for parts in plan.dests.values() for _, it in parts)
 
 
-def _is_in_checkpoints(model: Any, name: str) -> bool:
-    """Whether a quantized model must load a parameter. Online quantization computes its scales."""
-    match = _WEIGHT_OR_SCALE.search(name)
-    method = getattr(model.get_submodule(name.rpartition(".")[0]), "quant_method", None)
-    return match is not None and not (match["scale"] and getattr(method, "uses_meta_device", False))
+def _quantizes_online(module: Any) -> bool:
+    return bool(getattr(module.quant_method, "uses_meta_device", False))
+
+
+def _replay(module: Any, name: str) -> tuple[Any, Callable[[], None]]:
+    """vLLM keeps the loads of a layer without memory until they fill it, which they never do if it has padding."""
+    parameter = getattr(module, name)
+    with torch.device(get_layerwise_info(module).restore_device):
+        stand_in = materialize_meta_tensor(parameter)
+
+    def load() -> None:
+        for loaded, call in get_layerwise_info(module).loaded_weights:
+            if loaded == name:
+                parameter.weight_loader.__wrapped__(stand_in, *call.args[1:], **call.kwargs)
+
+    return stand_in, load
 
 
 def _forget_packing_kernels(model: Any) -> None:
@@ -253,6 +316,17 @@ def _check(config: Any, settings: Settings) -> None:
             "vLLM starts the plug-in that follows new weights only if VLLM_PLUGINS lists quarry: set that variable, "
             'or add "follow": false to --model-loader-extra-config'
         )
+    parallel, remedy = config.parallel_config, 'or add "follow": false to --model-loader-extra-config'
+    if settings.follow and parallel.enable_eplb:
+        raise ConfigurationError(
+            f"an update would write to the places from which EPLB has moved the experts: remove --enable-eplb, {remedy}"
+        )
+    has_other_servers = parallel.data_parallel_external_lb or parallel.data_parallel_hybrid_lb
+    if settings.follow and has_other_servers and parallel.data_parallel_size > 1 and config.model_config.is_moe:
+        raise ConfigurationError(
+            "data-parallel servers that share experts would switch separately, and mix versions: "
+            f"put all their engines behind one server, without an external or hybrid load balancer, {remedy}"
+        )
     speculation = config.speculative_config
     has_draft = speculation is not None and speculation.draft_model_config not in (None, config.model_config)
     if has_draft and (speculation.draft_load_config or config.load_config).load_format == "quarry":
@@ -267,4 +341,5 @@ def _rank_of(worker: Any) -> Rank:
 # The front end calls these by their names. Only a worker that loads from Quarry imports this file.
 WorkerBase.quarry_version = lambda worker: _rank_of(worker).version
 WorkerBase.quarry_stage = lambda worker, version: _rank_of(worker).stage(version)
-WorkerBase.quarry_apply = lambda worker, version: _rank_of(worker).apply(worker, version)
+WorkerBase.quarry_successor = lambda worker: _rank_of(worker).successor()
+WorkerBase.quarry_apply = lambda worker, *arguments: _rank_of(worker).apply(worker, *arguments)

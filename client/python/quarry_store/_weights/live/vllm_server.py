@@ -5,10 +5,10 @@ from typing import Any
 
 from .follower import Follower
 from .stage import Progress
+from .vllm_gate import ASLEEP, DRAINING
 from .vllm_settings import APPLY, LOAD_FORMAT, Settings
 
 _POLL_SECONDS = 0.02
-_PAUSED_POLL_SECONDS = 0.25
 
 
 class Plugin:
@@ -41,8 +41,9 @@ class Plugin:
         if version is not None:
             await self._client.update_weight_version(version)
         if settings.follow:
+            await engine.on_cores("quarry_reload_if_retired")
             self._follower = Follower(settings.source(), engine, version)
-            await self._follower.start(self._port)
+            await self._follower.start(self._port, settings.start_timeout)
 
     async def stop(self, state: object) -> None:
         if self._follower is not None:
@@ -58,26 +59,26 @@ class _Engine:
     async def stage(self, version: str) -> list[Progress]:
         return await self.on_workers("quarry_stage", version)
 
-    async def pause(self) -> None:
-        # A user's pause or sleep is not ours to end, and a sleeping model has no memory to copy to.
-        while await self._client.is_paused():
-            await asyncio.sleep(_PAUSED_POLL_SECONDS)
-        while not self._resumes and any(await self._on_cores("quarry_close_gate")):
+    async def pause(self) -> bool:
+        while True:
+            gates = await self.on_cores("quarry_close_gate", not self._resumes)
+            if ASLEEP in gates:
+                return False
+            if DRAINING not in gates:
+                await self.on_cores("quarry_pause", "keep" if self._resumes else "wait")
+                return True
             await asyncio.sleep(_POLL_SECONDS)
-        # This empties the caches, but for that of multimodal inputs, on which the waiting requests rely.
-        await self._on_cores("pause_scheduler", "keep" if self._resumes else "wait", True, True, False)
 
     async def apply(self, version: str) -> None:
         await self.on_workers(APPLY, version)
         await self._client.update_weight_version(version)
 
     async def resume(self) -> None:
-        await self._client.resume_generation()
-        await self._on_cores("quarry_open_gate")
+        await self.on_cores("quarry_open_gate")
 
     async def on_workers(self, method: str, *arguments: object) -> list[Any]:
-        by_engine = await self._on_cores("collective_rpc", method, None, arguments, None)
+        by_engine = await self.on_cores("collective_rpc", method, None, arguments, None)
         return [result for results in by_engine for result in results]
 
-    async def _on_cores(self, method: str, *arguments: object) -> list[Any]:
+    async def on_cores(self, method: str, *arguments: object) -> list[Any]:
         return list(await self._client.engine_core.call_utility_all_async(method, *arguments))

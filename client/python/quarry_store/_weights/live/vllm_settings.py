@@ -9,7 +9,7 @@ from .source import START_SECONDS, Source
 LOAD_FORMAT = "quarry"
 APPLY = "quarry_apply"
 """The workers' method that copies a staged version into the model."""
-QUERIES = ("quarry_stage", "quarry_version")
+QUERIES = ("quarry_stage", "quarry_successor", "quarry_version")
 """Their methods that keep the weights."""
 
 
