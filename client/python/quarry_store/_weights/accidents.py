@@ -1,7 +1,9 @@
 """Decides whether a version looks like an accident. A caller who means it passes `force`. No I/O."""
 
 import math
+import re
 from collections.abc import Iterable
+from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import torch
@@ -12,6 +14,7 @@ from .live.fit import check_fit
 from .slices import TensorInfo
 
 _FORCE = "Pass force=True to publish it anyway"
+_DRAFT_LAYER = re.compile(r"model\.layers\.(\d+)\.eh_proj\.")
 
 
 class Offer(NamedTuple):
@@ -44,19 +47,20 @@ def check_not_empty(offer: Offer) -> None:
 
 def check_successor(offer: Offer, version: str, current: dict[str, TensorInfo]) -> None:
     """Raises if the servers of the current version could not take the offer."""
-
-    def refusal(cause: object) -> InvalidArgumentError:
-        return InvalidArgumentError(
-            f"the servers of version {version} could not take this model: {cause}. {_FORCE}, and restart them"
-        )
-
-    # The trainer's configuration says nothing about the servers' model, so the names decide.
     try:
-        check_fit(None, current, offer.tensors)
+        check_fit(_servers_config(offer, current), current, offer.tensors)
     except ValueError as error:
-        raise refusal(error) from None
-    if offer.has_ties_removed and _has_head(offer.tensors) and not _has_head(current):
-        raise refusal("they tie lm_head.weight to the embedding, and the trainer does not")
+        raise InvalidArgumentError(
+            f"the servers of version {version} could not take this model: {error}. {_FORCE}, and restart them"
+        ) from None
+
+
+def _servers_config(offer: Offer, current: dict[str, TensorInfo]) -> Any:
+    """What the names show of it. The trainer's own configuration would excuse a model with too few layers."""
+    drafts = [int(found[1]) for name in (*current, *offer.tensors) if (found := _DRAFT_LAYER.match(name))]
+    # In doubt, the servers decide about a head.
+    has_own_head = _has_head(offer.tensors) and (offer.has_ties_removed or _has_head(current))
+    return SimpleNamespace(tie_word_embeddings=not has_own_head, num_hidden_layers=min(drafts, default=None))
 
 
 def _has_head(names: Iterable[str]) -> bool:

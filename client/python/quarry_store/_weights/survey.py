@@ -66,7 +66,7 @@ def _on_host(scalars: list[Any]) -> Iterator[Any]:
     groups: dict[Any, dict[Any, list[int]]] = {}
     for index, scalar in enumerate(scalars):
         groups.setdefault(scalar.device, {}).setdefault(scalar.dtype, []).append(index)
-    numbers = {}
+    numbers: dict[int, Any] = {}
     for by_type in groups.values():
         stacks = [torch.stack([scalars[it] for it in indexes]) for indexes in by_type.values()]
         words = torch.cat([(it.double() if it.is_floating_point() else it).view(torch.int64) for it in stacks]).cpu()

@@ -154,6 +154,14 @@ def test_a_refused_trainer_does_not_fence_the_running_one(cluster: LocalCluster,
     policy.publish({"w": torch.ones(2)}, step=1)
 
 
+def test_a_restarted_trainer_replaces_a_lost_version(client: Client, models: str, policy: Weights) -> None:
+    policy.publish({"w": torch.ones(2)}, step=0)
+    values = client.namespace(models)
+    for key in list(values.list()):
+        values.delete(key)
+    client.weights(models, "policy").publish({"w": torch.ones(2)}, step=0)
+
+
 def test_a_head_and_draft_layers_may_come_and_go_but_no_other_layer(policy: Weights) -> None:
     def named(*names: str) -> dict[str, torch.Tensor]:
         return {f"{it}.weight": torch.ones(2) for it in ("model.embed_tokens", "model.layers.0.mlp", *names)}
@@ -170,7 +178,7 @@ def test_a_head_that_has_come_untied_is_refused(policy: Weights) -> None:
     own, model.lm_head.weight = model.lm_head.weight, model.embed_tokens.weight
     policy.publish(model, step=0)
     model.lm_head.weight = own
-    with pytest.raises(InvalidArgumentError, match=r"they tie lm_head\.weight"):
+    with pytest.raises(InvalidArgumentError, match=r"could not take this model: .*lm_head\.weight"):
         policy.publish(model, step=1)
 
 

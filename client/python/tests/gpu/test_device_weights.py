@@ -10,7 +10,9 @@ import torch.distributed as dist
 import quarry_store
 from device_tensors import Tensors, assert_equal, cast, large, noise, overwrite, state, strided_zeros, zeros
 from host_memory import Peak
-from quarry_store import LocalCluster, Slice, Weights
+from quarry_store import InvalidArgumentError, LocalCluster, Slice, Weights
+from quarry_store._weights import adapters
+from quarry_store._weights.survey import Survey
 from support import MIB
 
 TIMEOUT = 60
@@ -101,6 +103,35 @@ def test_concurrent_tasks_read_a_version(cluster: LocalCluster, models: str, pol
     asyncio.run(main())
     assert_equal(plain, expected)
     assert_equal(widened, cast(expected, torch.float64))
+
+
+@pytest.mark.parametrize(("element", "cause"), [(float("nan"), "it has NaN"), (-1e6, "not finite in torch.float16")])
+def test_one_bad_element_is_found_on_the_device(policy: Weights, device: str, element: float, cause: str) -> None:
+    model = state(1, device) | {"large": large(2, device).T}
+    model["large"][-1, -2] = element
+    with pytest.raises(InvalidArgumentError, match=f"'large' .*{cause}"):
+        policy.publish(model, step=1, dtype=torch.float16)
+
+
+def test_a_checksum_is_the_same_on_the_device_and_on_the_host(device: str) -> None:
+    checksums = []
+    for place in device, "cpu":
+        survey = Survey()
+        for name, tensor in state(1, device).items():
+            survey.checksum(name, tensor.to(place))
+        checksums.append(survey.finish().checksums)
+    assert checksums[0] == checksums[1]
+
+
+def test_lora_is_merged_into_a_slice_in_pieces(device: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(adapters, "_PIECE_ELEMENTS", 100)
+    base, left, right = (noise(*it, device=device) for it in [(1, 40, 30), (2, 40, 4), (3, 4, 30)])
+    found, own = torch.empty(25, 20), Slice(base[15:, 10:], (15, 10), base.shape)
+    with torch.autocast(device):
+        for target, piece in adapters.merged(found, own, [adapters.Factors(left, right, 3)]):
+            assert piece.numel() <= 100
+            target.copy_(piece)
+    torch.testing.assert_close(found, (base + 3 * left @ right)[15:, 10:].cpu())
 
 
 def test_large_tensors_move_in_pieces_through_bounded_host_memory(policy: Weights, device: str) -> None:
