@@ -38,6 +38,8 @@ def policy(client: Client) -> Iterator[Weights]:
 def test_a_publish_equals_the_checkpoint_or_is_refused(
     request: pytest.FixtureRequest, policy: Weights, family: str, setup: str
 ) -> None:
+    if (family, setup) == ("multimodal experts", "tensor parallel FSDP2"):
+        pytest.skip("Transformers cannot load this family in that placement")
     request.getfixturevalue("four" if setup in ON_FOUR_RANKS else "two").run(check, policy, family, setup)
 
 
