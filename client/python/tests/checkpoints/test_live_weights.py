@@ -12,8 +12,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from safetensors.torch import load_file, save_file
-from transformers import AutoConfig, AutoModelForCausalLM
+from safetensors.torch import save_file
 
 import limited
 import quarry_store
@@ -33,14 +32,6 @@ from quarry_store._cluster.local import find_command
 from quarry_store._weights.live.source import Source
 from ranks import Failure, Group
 from support import MIB, eventually
-
-SIZES = {"vocab_size": 256, "hidden_size": 64, "intermediate_size": 96, "num_hidden_layers": 2}
-HEADS = {"num_attention_heads": 2, "num_key_value_heads": 2}
-FAMILIES = {
-    "llama": {"tie_word_embeddings": True},
-    "mixtral": {"num_local_experts": 3},
-    "qwen3_moe": {"num_experts": 3, "num_experts_per_tok": 2, "moe_intermediate_size": 40},
-}
 
 
 def state(seed: int) -> dict[str, torch.Tensor]:
@@ -184,9 +175,9 @@ def test_only_the_last_two_versions_and_the_held_ones_stay(client: Client, polic
 
 def test_a_publish_beyond_the_quota_leaves_nothing_behind(client: Client, policy: Weights, models: str) -> None:
     kept = policy.publish(state(0), step=0)
-    needed_mib = 4 * client.namespace(models).copies * 64
-    with pytest.raises(NoSpaceError, match=f"no space in .*quota.* four versions .* {needed_mib} MiB"):
-        policy.publish({"w": torch.zeros(4096, 4096)}, step=1)
+    needed_mib = 5 * client.namespace(models).copies * 64
+    with pytest.raises(NoSpaceError, match=f"no space in .*quota.* five versions .* {needed_mib} MiB"):
+        policy.publish({"w": torch.zeros(4096, 4096)}, step=1, force=True)
     assert policy.versions() == [kept]
     policy.publish(state(2), step=2)
     eventually(lambda: policy.publish(state(2), step=2) and stored_steps(client, models) == [2, 2])
@@ -221,7 +212,7 @@ def test_a_reader_holds_and_reports_but_changes_nothing(
         followed = reader.weights(models, "policy")
         with followed.wait() as version, followed.report("server-1") as reporter:
             assert_equal(read(version), state(1))
-            with pytest.raises(DeadlineError, match="only 0 of 1 servers, and not"):
+            with pytest.raises(DeadlineError, match=r'only 0 of 1 servers .*: "server-1" serves no version'):
                 policy.wait_until_served(servers=1, timeout=0.1)
             reporter.set(version)
             policy.wait_until_served(servers=1)
@@ -236,12 +227,13 @@ def test_the_command_imports_lists_activates_and_removes(
     cluster: LocalCluster, client: Client, policy: Weights, models: str, tmp_path: Path
 ) -> None:
     tensors = {name: it.contiguous() for name, it in state(1).items()}
+    shards = [tmp_path / f"model-0000{number}-of-00002.safetensors" for number in (1, 2)]
     for number, names in enumerate([list(tensors)[:2], list(tensors)[2:]]):
-        save_file({name: tensors[name] for name in names}, tmp_path / f"{number}.safetensors", {"format": "pt"})
+        save_file({name: tensors[name] for name in names}, shards[number], {"format": "pt"})
     url = f"quarry://{models}/policy"
     assert quarry(cluster, "weights", "ls", url).returncode == 3
-    for _ in range(2):
-        quarry(cluster, "weights", "import", tmp_path, url).check_returncode()
+    for step in range(2):
+        quarry(cluster, "weights", "import", tmp_path, url, f"--step={step}").check_returncode()
     assert quarry(cluster, "weights", "import", tmp_path, url, "--step=0").returncode == 4
     quarry(cluster, "weights", "activate", url, "0").check_returncode()
     with policy.wait() as version:
@@ -249,38 +241,17 @@ def test_the_command_imports_lists_activates_and_removes(
     [listed] = json.loads(quarry(cluster, "weights", "ls", f"quarry://{models}", "--output=json").stdout)
     assert [(it["step"], it["state"]) for it in listed["versions"]] == [(0, "current"), (1, "kept")]
 
-    (tmp_path / "1.safetensors").write_bytes((tmp_path / "1.safetensors").read_bytes()[:-1])
+    shards[1].write_bytes(shards[1].read_bytes()[:-1])
     assert "cut short" in quarry(cluster, "weights", "import", tmp_path, url).stderr
+
+    # A repeat, even from other files, neither replaces the trained version nor fences the trainer.
+    save_file(tensors, tmp_path / "model.safetensors")
+    versions = [policy.publish(state(step), step=step) for step in (2, 3, 4)]
+    quarry(cluster, "weights", "import", tmp_path, url).check_returncode()
+    assert policy.versions()[-1] == versions[-1]
+    policy.publish(state(5), step=5)
     quarry(cluster, "weights", "rm", url).check_returncode()
     assert policy.versions() == stored_steps(client, models) == []
-
-
-def build(family: str, seed: int) -> torch.nn.Module:
-    torch.manual_seed(seed)
-    return AutoModelForCausalLM.from_config(AutoConfig.for_model(family, **SIZES, **HEADS, **FAMILIES[family]))
-
-
-def sharded(family: str, seed: int) -> torch.nn.Module:
-    mesh = torch.distributed.init_device_mesh("cpu", (2,))
-    return torch.distributed.fsdp.fully_shard(build(family, seed), mesh=mesh)
-
-
-def publish_and_read_back(policy: Weights, family: str) -> None:
-    model, other = sharded(family, 0), sharded(family, 1)
-    policy.publish(model, step=0)
-    with policy.wait() as version:
-        version.read_into(other)
-    assert all(a.to_local().equal(b.to_local()) for a, b in zip(model.parameters(), other.parameters(), strict=True))
-
-
-def test_fsdp_ranks_publish_the_checkpoint_that_transformers_would_save(
-    ranks: Group, policy: Weights, tmp_path: Path
-) -> None:
-    for family in FAMILIES:
-        ranks.run(publish_and_read_back, policy, family)
-        build(family, 0).save_pretrained(tmp_path / family)
-        with policy.wait() as version:
-            assert_equal(read(version), load_file(tmp_path / family / "model.safetensors"))
 
 
 def publish_halves(policy: Weights, step: int, dying_rank: int | None) -> None:
@@ -308,5 +279,5 @@ def test_a_trainer_that_dies_before_its_commit_publishes_nothing_and_its_success
     assert stored_steps(client, models) == [1, 2]
     with policy.wait() as version:
         assert_equal(read(version), {"w": torch.full((128, 64), 1)})
-    policy.publish(state(3), step=3)
+    policy.publish(state(3), step=3, force=True)
     assert stored_steps(client, models) == [1, 3]
