@@ -28,6 +28,7 @@ mod owners;
 mod page;
 mod service;
 mod values;
+mod weights;
 
 use quarry_local::PanicCheck;
 use std::{

@@ -1,19 +1,16 @@
 //! Runs the subcommands of `quarry weights`, and prints their results.
 
-use super::safetensors::{self, Stored};
+use super::import::{Outcome, Receipt, Request, import};
 use crate::{
     cli::WeightsCommand,
     commands::{
         objects::{location::Location, printable},
-        values::{
-            DeadlineScope, close, connect,
-            interrupt::{end, interruption},
-        },
+        values::{DeadlineScope, close, connect},
     },
 };
 use quarry_client::{
     Client,
-    weights::{Attempt, Layout, Rewind, Slice, VersionId, VersionInfo, Weights, WeightsError},
+    weights::{Rewind, VersionId, VersionInfo, Weights, WeightsError},
 };
 use quarry_tools_common::{
     exit::{Code, Failure, Format},
@@ -22,15 +19,7 @@ use quarry_tools_common::{
     stdout::line,
 };
 use serde_json::{Value, json};
-use std::{
-    collections::BTreeMap,
-    path::Path,
-    sync::Arc,
-    time::{Duration, UNIX_EPOCH},
-};
-
-/// An import keeps about this many bytes of tensors in memory, or one larger tensor.
-const GROUP_BYTES: usize = 512 << 20;
+use std::time::{Duration, UNIX_EPOCH};
 
 pub(crate) async fn run(command: WeightsCommand, format: Format) -> Result<(), Failure> {
     let (WeightsCommand::Import { model, .. }
@@ -45,14 +34,11 @@ pub(crate) async fn run(command: WeightsCommand, format: Format) -> Result<(), F
         let open = || client.weights(&namespace, &name);
         match &command {
             WeightsCommand::Ls(_) => ls(&client, &namespace, &name, format).await,
-            WeightsCommand::Import { source, step, rewind, .. } => {
+            WeightsCommand::Import { source, step, rewind, force, .. } => {
                 let rewind = if *rewind { Rewind::Allow } else { Rewind::Refuse };
-                let version = import(&open().await?, source, *step, rewind).await?;
-                print(
-                    format,
-                    version_json(&version),
-                    &format!("published {}, {}", version.id, machine::size(version.bytes)),
-                )
+                let request = Request { step: *step, rewind, force: *force };
+                let weights = open().await?;
+                print_import(format, &import(&client.namespace(&namespace).await?, &weights, source, request).await?)
             }
             WeightsCommand::Activate { version, .. } => {
                 let weights = open().await?;
@@ -61,7 +47,9 @@ pub(crate) async fn run(command: WeightsCommand, format: Format) -> Result<(), F
                 print(format, json!({ "version": id.to_string() }), &format!("activated {id}"))
             }
             WeightsCommand::Rm(_) => {
-                open().await?.remove().await?;
+                let weights = open().await?;
+                Receipt::delete(&client.namespace(&namespace).await?, weights.name()).await?;
+                weights.remove().await?;
                 print(format, json!({ "model": name }), &format!("removed {name}"))
             }
         }
@@ -71,44 +59,16 @@ pub(crate) async fn run(command: WeightsCommand, format: Format) -> Result<(), F
     result
 }
 
-async fn import(weights: &Weights, source: &Path, step: Option<u64>, rewind: Rewind) -> Result<VersionInfo, Failure> {
-    let stored = safetensors::find(source)?;
-    let groups = Layout::groups(stored.values().map(|it| it.tensor.clone()).collect(), GROUP_BYTES)?;
-    let layout = Layout::plan(&groups)?;
-    let step = match step {
-        Some(step) => step,
-        None => weights.versions().await?.last().map_or(0, |current| current.id.step().saturating_add(1)),
-    };
-    let mut interrupted = interruption(&Arc::default()).map_err(Failure::error)?;
-    let attempt = weights.begin(step, rewind).await?;
-    let published = tokio::select! {
-        published = write(weights, attempt, &layout, groups, &stored) => published,
-        Some(signal) = interrupted.recv() => {
-            drop(weights.abort(attempt).await);
-            end(signal);
-            Err(Failure::error("interrupted"))
+fn print_import(format: Format, outcome: &Outcome) -> Result<(), Failure> {
+    let (current, text) = match outcome {
+        Outcome::Published(version) => (version, format!("published {}, {}", version.id, machine::size(version.bytes))),
+        Outcome::Skipped { imported, current } => {
+            (current, format!("already imported as {imported}; the current version stays {}", current.id))
         }
     };
-    if published.is_err() {
-        // The next publish cleans up if this fails too.
-        drop(weights.abort(attempt).await);
-    }
-    published
-}
-
-async fn write(
-    weights: &Weights,
-    attempt: Attempt,
-    layout: &Layout,
-    groups: Vec<Vec<Slice>>,
-    stored: &BTreeMap<String, Stored>,
-) -> Result<VersionInfo, Failure> {
-    for (rank, group) in groups.into_iter().enumerate() {
-        let read = |slice: Slice| stored[&slice.tensor().name].read().map(|bytes| (slice, bytes));
-        let sources = group.into_iter().map(read).collect::<Result<Vec<_>, _>>()?;
-        weights.write(attempt, layout, rank, &sources).await?;
-    }
-    Ok(weights.commit(attempt, layout).await?)
+    let mut json = version_json(current);
+    json["published"] = matches!(outcome, Outcome::Published(_)).into();
+    print(format, json, &text)
 }
 
 /// The version that a user means by an ID or a step.

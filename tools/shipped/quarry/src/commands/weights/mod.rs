@@ -1,6 +1,6 @@
-//! `quarry weights`. The client's `Weights` has the rules, and `safetensors` reads a model's files.
+//! `quarry weights`. The client's `Weights` has the rules, and `import` publishes a model's files.
 
 mod command;
-mod safetensors;
+mod import;
 
 pub(crate) use command::run;
