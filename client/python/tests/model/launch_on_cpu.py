@@ -48,6 +48,8 @@ mha.MHATokenToKVPoolHost.backup_from_device_all_layer = back_up
 for name in ("intel_amx", "torch_native"):
     register_attention_backend(name)(attention_with_window)
 torch.cpu.Stream.synchronize = lambda _: None
+# A release of memory waits for the device that torch was built for.
+torch.cuda.synchronize = lambda *_: None
 # Users get the Rust tree core. Beside the tests' newer torch, SGLang would fall back to its Python core.
 torch_build._MAX_SUPPORTED_TORCH = (sys.maxsize, 0)
 
