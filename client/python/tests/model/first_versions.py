@@ -23,12 +23,13 @@ from transformers import AutoConfig, AutoModelForCausalLM
 import quarry_store
 from quarry_store import ConfigurationError, Weights
 from vllm_models import quantize_by_gptq
-from vllm_server import free_port
 
 Tensors: TypeAlias = dict[str, Any]
 Load: TypeAlias = Callable[..., Any]
 """Takes a model's folder, a URL and the engine's options, and returns the engine's model."""
 
+# The tests run one engine at a time, in their own network namespace.
+RENDEZVOUS = "tcp://127.0.0.1:29555"
 SMALL = {"vocab_size": 256, "hidden_size": 128, "intermediate_size": 256, "num_hidden_layers": 1, "head_dim": 64}
 HEADS = {"num_attention_heads": 2, "num_key_value_heads": 2, "tie_word_embeddings": False, "pad_token_id": 0}
 SHARED_KV = {
@@ -89,7 +90,7 @@ def load_in_vllm(folder: Path, url: str, **options: Any) -> Any:
 
     with set_current_vllm_config(config):
         if not torch.distributed.is_initialized():
-            distributed.init_distributed_environment(1, 0, f"tcp://127.0.0.1:{free_port()}", 0, "gloo")
+            distributed.init_distributed_environment(1, 0, RENDEZVOUS, 0, "gloo")
             # Later models need the group of the experts.
             with patch.object(type(config.model_config), "is_moe", new=True):
                 distributed.initialize_model_parallel()
@@ -124,7 +125,7 @@ def load_in_sglang(folder: Path, url: str, **options: Any) -> Any:
         HookRegistry.apply_hooks()
         arguments = ServerArgs(model_path=str(folder), device="cpu", attention_backend="torch_native")
         runtime_context.publish(arguments, role="scheduler", ranks=runtime_context.SpawnRanks(world_rank=0))
-        parallel_state.init_distributed_environment(1, 0, f"tcp://127.0.0.1:{free_port()}", 0, "gloo")
+        parallel_state.init_distributed_environment(1, 0, RENDEZVOUS, 0, "gloo")
         parallel_state.initialize_model_parallel()
         initialize_dp_attention(arguments)
     assert Rank.current
