@@ -5,7 +5,7 @@ use quarry_client::{
     Client, Cluster, GetError, LocalPath, Namespace, NamespaceSpec, Options,
     weights::{HeldVersion, Layout, Part, Rewind, Slice, Tensor, Weights, WeightsError},
 };
-use quarry_tests::{TestCluster, raw::GrantParams, seed::pattern, wait::TIMEOUT};
+use quarry_tests::{TestCluster, raw::GrantParams, seed::pattern, soon, wait::TIMEOUT};
 use quarry_wire::ids::NodeId;
 use std::{ops::Range, time::Duration};
 use tokio::time::{sleep, timeout};
@@ -204,6 +204,30 @@ async fn large_reads_run_side_by_side_and_touch_no_memory_after_a_cancellation()
         assert_eq!((after.fabric_read_bytes - before.fabric_read_bytes) >> 20, 96);
         assert!(after.control_calls["Resolve"] - before.control_calls["Resolve"] <= batches.len() as u64);
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_wait_may_be_endless_but_ends_at_a_refusal_and_names_silent_servers() {
+    let (cluster, _) = start(1).await;
+    let weights = connect(&cluster, LocalPath::Off).await.weights("models", "policy").await.unwrap();
+    let ranks = [model(&[("w", "F32", &[4])])];
+    let first = publish(&weights, &ranks).await.info().id;
+    assert_eq!(weights.watch(None, Duration::MAX).await.unwrap().id, first);
+    assert_eq!(weights.wait(None, Duration::MAX).await.unwrap().info().id, first);
+
+    let (staying, leaving) = (weights.report("staying").await.unwrap(), weights.report("leaving").await.unwrap());
+    staying.set(Some(first), "");
+    leaving.set(Some(first), "");
+    weights.wait_until_served(None, 2, Duration::MAX).await.unwrap();
+    drop(leaving);
+    soon("one server is left", async || (weights.servers().await.unwrap().len() == 1).then_some(())).await;
+    let late = weights.wait_until_served(None, 2, Duration::ZERO).await.unwrap_err().to_string();
+    assert_eq!(late, format!("only 1 of 2 servers served version {first} in time: \"leaving\" has stopped reporting"));
+
+    let second = publish(&weights, &ranks).await.info().id;
+    staying.set(Some(first), &format!("version {second} is refused: it lacks a layer"));
+    let refused = timeout(TIMEOUT, weights.wait_until_served(None, 1, Duration::MAX)).await.unwrap().unwrap_err();
+    assert!(matches!(refused, WeightsError::Refused { .. }) && refused.to_string().contains("a layer"), "{refused}");
 }
 
 /// Stores the value of `key` again, and then flips one bit of its payload on each of the `damaged` nodes.

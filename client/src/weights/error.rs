@@ -61,10 +61,18 @@ pub enum WeightsError {
         /// The space of the two kept versions, the next one, and one that a slow reader holds.
         needed_bytes: u64,
     },
+    /// So many servers will never take the current version that a wait for them cannot succeed.
+    #[error("too many servers refuse version {version}: {servers}. Publish or activate a version that they can take")]
+    Refused {
+        /// The current version.
+        version: VersionId,
+        /// What the servers that lack it report.
+        servers: String,
+    },
     /// A wait has ended.
-    #[error("{what} in time")]
+    #[error("{what}")]
     Timeout {
-        /// What has not happened.
+        /// What has not happened in time.
         what: String,
     },
     /// A head or a manifest is damaged, or has the format of a later release.

@@ -2,6 +2,7 @@
 
 use super::{
     error::WeightsError,
+    fleet::{ServerInfo, Tally},
     head::{VersionId, VersionInfo},
     held::HeldVersion,
     keys::Keys,
@@ -10,6 +11,7 @@ use super::{
     window::SpareWindows,
 };
 use crate::{boxed, client::Client, namespace::Namespace, objects::ObjectError, session::control::DIRECTORY};
+use parking_lot::Mutex;
 use quarry_proto::{rpc, v1};
 use quarry_wire::grant::Class;
 use std::{sync::Arc, time::Duration};
@@ -20,23 +22,13 @@ const POLL_PAUSE_MIN: Duration = Duration::from_millis(10);
 pub(super) const POLL_PAUSE_MAX: Duration = Duration::from_millis(250);
 /// How often a wait for servers checks that the version still has all its values.
 const LOSS_CHECK_PERIOD: Duration = Duration::from_secs(2);
+/// A longer wait counts as this one, because its end would overflow the clock.
+const WAIT_MAX: Duration = Duration::from_hours(10 * 365 * 24);
 
 /// The versions of one model. Cloning is cheap.
 #[derive(Clone, Debug)]
 pub struct Weights {
     pub(super) model: Arc<Model>,
-}
-
-/// A server that follows a model.
-#[derive(Clone, PartialEq, Eq, Debug)]
-#[non_exhaustive]
-pub struct ServerInfo {
-    /// The name that it has given itself.
-    pub name: String,
-    /// The version that it serves, if any.
-    pub version: Option<VersionId>,
-    /// Why it could not switch to a newer version. Empty if it has not failed.
-    pub error: String,
 }
 
 impl Client {
@@ -49,7 +41,8 @@ impl Client {
         let name = model.trim_end_matches('/').to_owned();
         let keys = Keys::new(&name)?;
         let namespace = self.namespace_of_weights(namespace).await?;
-        Ok(Weights { model: Arc::new(Model { namespace, name, keys, windows: SpareWindows::default() }) })
+        let model = Model { namespace, name, keys, windows: SpareWindows::default(), known_servers: Mutex::default() };
+        Ok(Weights { model: Arc::new(model) })
     }
 
     /// The names of the models in a namespace, sorted.
@@ -118,7 +111,7 @@ impl Weights {
     /// [`WeightsError::Timeout`], or a failed call.
     #[boxed]
     pub async fn watch(&self, after: Option<VersionId>, timeout: Duration) -> Result<VersionInfo, WeightsError> {
-        let until = Instant::now() + timeout;
+        let until = Instant::now() + timeout.min(WAIT_MAX);
         // No head has this revision, so the first reply comes at once.
         let mut known = u64::MAX;
         loop {
@@ -129,7 +122,7 @@ impl Weights {
             if Instant::now() >= until {
                 let after = after.map_or_else(String::new, |id| format!(" after {id}"));
                 return Err(WeightsError::Timeout {
-                    what: format!("the model {:?} got no version{after}", self.name()),
+                    what: format!("the model {:?} got no version{after} in time", self.name()),
                 });
             }
             known = seen.revision;
@@ -142,7 +135,7 @@ impl Weights {
     /// As for [`watch`](Self::watch), and [`WeightsError::Lost`].
     #[boxed]
     pub async fn wait(&self, after: Option<VersionId>, timeout: Duration) -> Result<HeldVersion, WeightsError> {
-        let until = Instant::now() + timeout;
+        let until = Instant::now() + timeout.min(WAIT_MAX);
         loop {
             let current = self.watch(after, until.saturating_duration_since(Instant::now())).await?;
             if let Some(held) = HeldVersion::open(&self.model, current.id).await? {
@@ -168,42 +161,53 @@ impl Weights {
         Reporter::open(&self.model, server).await
     }
 
-    /// The servers that have reported within 15 s, sorted by name. After a failover, they reappear within a few seconds.
+    /// The servers that have reported within 15 s, sorted by name. Each name appears once. After a failover, they reappear
+    /// within a few seconds.
     ///
     /// # Errors
     /// A failed call.
     #[boxed]
     pub async fn servers(&self) -> Result<Vec<ServerInfo>, WeightsError> {
-        let describe = |v1::HeadReader { version: random, server: name, step, error }| ServerInfo {
-            name,
-            version: (random != 0).then_some(VersionId { step, random }),
-            error,
-        };
-        Ok(self.model.readers().await?.readers.into_iter().filter(|it| !it.server.is_empty()).map(describe).collect())
+        Ok(ServerInfo::list(self.model.readers().await?.readers))
     }
 
-    /// Waits until `count` servers serve `version` or the current one.
+    /// Waits until `count` servers with different names serve `version` or a later one. The default is the version that is
+    /// current at the call.
     ///
     /// # Errors
-    /// [`WeightsError::Lost`] if the current version is lost first. [`WeightsError::Timeout`] names a server that is behind.
+    /// [`WeightsError::Lost`] if the current version is lost first. [`WeightsError::Refused`] as soon as servers refuse it for
+    /// good, and fewer than `count` others report. That error and [`WeightsError::Timeout`] name the missing servers.
     #[boxed]
     pub async fn wait_until_served(
         &self,
-        version: Option<VersionId>,
+        mut version: Option<VersionId>,
         count: usize,
         timeout: Duration,
     ) -> Result<(), WeightsError> {
+        let model = &self.model;
         let began = Instant::now();
         let mut checked = began;
+        let mut known = model.known_servers.lock().clone();
         loop {
-            let current = self.model.read().await?.head.current().ok_or_else(|| self.model.not_found(None))?;
-            let version = version.unwrap_or(current.id);
-            let is_served = |server: &ServerInfo| server.version.is_some_and(|id| id == version || id == current.id);
-            let (serving, behind): (Vec<_>, Vec<_>) = self.servers().await?.into_iter().partition(is_served);
-            if serving.len() >= count {
+            // The head is read last, so no report is about a version that is newer than it.
+            let reports = model.readers().await?;
+            let head = model.read().await?.head;
+            let current = head.current().ok_or_else(|| model.not_found(None))?;
+            let version = *version.get_or_insert(current.id);
+            let servers = ServerInfo::list(reports.readers);
+            let names = || servers.iter().map(|server| server.name.clone());
+            known.extend(names());
+            let tally = Tally::new(&head, version, count, &servers, &known);
+            if tally.is_reached() {
+                *model.known_servers.lock() = names().collect();
                 return Ok(());
             }
+
             let is_late = began.elapsed() >= timeout;
+            // A new leader may not have heard from all servers yet.
+            if tally.is_out_of_reach() && (is_late || reports.unsure_up_to == 0) {
+                return Err(WeightsError::Refused { version: current.id, servers: tally.missing() });
+            }
             if is_late || checked.elapsed() >= LOSS_CHECK_PERIOD {
                 if let Err(lost @ WeightsError::Lost { .. }) = self.check_whole(&current).await {
                     return Err(lost);
@@ -211,19 +215,10 @@ impl Weights {
                 checked = Instant::now();
             }
             if is_late {
-                let what = format!("only {} of {count} servers{} served {version}", serving.len(), example(&behind));
+                let what = format!("only {} served version {version} in time: {}", tally.share(), tally.missing());
                 return Err(WeightsError::Timeout { what });
             }
             sleep((began.elapsed() / 10).clamp(POLL_PAUSE_MIN, POLL_PAUSE_MAX)).await;
         }
-    }
-}
-
-/// Names one of the servers that are behind, for a message. One with an error says the most.
-fn example(behind: &[ServerInfo]) -> String {
-    match behind.iter().max_by_key(|server| !server.error.is_empty()) {
-        Some(ServerInfo { name, error, .. }) if error.is_empty() => format!(", and not {name:?},"),
-        Some(ServerInfo { name, error, .. }) => format!(", and not {name:?} ({error}),"),
-        None => String::new(),
     }
 }

@@ -131,6 +131,18 @@ impl Head {
         self.versions.iter().find(|version| version.id == id).copied()
     }
 
+    /// Whether `id` is `wanted`, or has become the current version after it.
+    pub(super) fn is_at_least(&self, id: VersionId, wanted: VersionId) -> bool {
+        let age = |id| self.versions.iter().rev().position(|version| version.id == id);
+        match (age(id), age(wanted)) {
+            (Some(age), Some(wanted_age)) => age <= wanted_age,
+            (Some(..VERSIONS_KEPT), None) => true,
+            (None, Some(..VERSIONS_KEPT)) => false,
+            // The head has no order for these. A step above the current one is from before a rewind.
+            _ => id == wanted || (wanted.step < id.step && self.current().is_some_and(|it| id.step <= it.id.step)),
+        }
+    }
+
     pub(super) fn has_retired(&self, id: VersionId) -> bool {
         self.attempt != Some(id) && self.version(id).is_none()
     }
@@ -179,18 +191,18 @@ impl Head {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
 
     const OLD: Trainer<'_> = Trainer { model: "m", claim: 1, has_claimed: true };
     const NEW: Trainer<'_> = Trainer { model: "m", claim: 2, has_claimed: false };
 
-    fn version(step: u64) -> VersionInfo {
+    pub(in crate::weights) fn version(step: u64) -> VersionInfo {
         let id = VersionId { step, random: step + 100 };
         VersionInfo { id, bytes: 8, published_ms: 0, revision: step, values: 2, manifest_parts: 1 }
     }
 
-    fn published(steps: &[u64]) -> Head {
+    pub(in crate::weights) fn published(steps: &[u64]) -> Head {
         let publish = |head: Head, step: &u64| {
             head.begin(OLD, version(*step).id, Rewind::Refuse).unwrap().commit(OLD, version(*step)).unwrap()
         };
@@ -215,6 +227,19 @@ mod tests {
         assert!(matches!(head.begin(OLD, version(4).id, Rewind::Allow), Err(WeightsError::Fenced { .. })));
         assert!(matches!(head.activate(OLD, version(1).id), Err(WeightsError::Fenced { .. })));
         assert_eq!(head.abort(version(2).id), head);
+    }
+
+    #[test]
+    fn a_later_version_is_one_that_became_current_later() {
+        let later = |head: &Head, wanted| {
+            Vec::from_iter((1..=9).filter(|step| head.is_at_least(version(*step).id, version(wanted).id)))
+        };
+        let head = published(&[1, 2, 3, 4, 5]);
+        assert_eq!([later(&head, 2), later(&head, 4), later(&head, 5)], [vec![2, 3, 4, 5], vec![4, 5], vec![5]]);
+        let rolled_back = head.activate(OLD, version(4).id).unwrap();
+        assert_eq!([later(&rolled_back, 4), later(&rolled_back, 5)], [vec![4], vec![4, 5]]);
+        let rewound = head.begin(OLD, version(1).id, Rewind::Allow).unwrap().commit(OLD, version(1)).unwrap();
+        assert_eq!(later(&rewound, 1), [1]);
     }
 
     #[test]

@@ -27,6 +27,7 @@
 //! | `tensor`, `region` | tensors, their slices, and the rows that two of those share |
 //! | `layout`, `packs`, `index` | the manifest, the packs that follow from it, and an index of those |
 //! | `head`, `keys` | the versions of a model, how a trainer changes them, and their keys |
+//! | `fleet` | what the reports of servers mean for a wait |
 //! | `model` | the calls about one model's head |
 //! | `handle`, `publish`, `collect` | [`Weights`], with the steps of a trainer and the deletion of retired versions |
 //! | `readers`, `held`, `parts` | holds and reports, a version that a reader holds, and how to read it in several calls |
@@ -35,6 +36,7 @@
 
 mod collect;
 mod error;
+mod fleet;
 mod handle;
 mod head;
 mod held;
@@ -55,7 +57,8 @@ mod window;
 mod write;
 
 pub use error::WeightsError;
-pub use handle::{ServerInfo, Weights};
+pub use fleet::ServerInfo;
+pub use handle::Weights;
 pub use head::{Attempt, Rewind, VersionId, VersionInfo};
 pub use held::HeldVersion;
 pub use layout::Layout;

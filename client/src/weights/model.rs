@@ -14,9 +14,10 @@ use crate::{
     types::Availability,
 };
 use bytes::Bytes;
+use parking_lot::Mutex;
 use quarry_proto::{rpc, v1};
 use quarry_wire::{grant::Class, key::Key, units::millis};
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 use tokio::time::Instant;
 
 /// One model in a namespace.
@@ -26,6 +27,8 @@ pub(super) struct Model {
     pub(super) name: String,
     pub(super) keys: Keys,
     pub(super) windows: SpareWindows,
+    /// The servers that reported when the last wait for them succeeded. The next one names those that have fallen silent.
+    pub(super) known_servers: Mutex<BTreeSet<String>>,
 }
 
 /// A head as it was read.

@@ -149,7 +149,7 @@ impl Weights {
             } else if Instant::now() < deadline {
                 sleep(POLL_PAUSE_MAX).await;
             } else {
-                let what = "the model is removed, but its readers have not let go of all its values".to_owned();
+                let what = "the model is removed, but its readers have not let go of its values in time".to_owned();
                 return Err(WeightsError::Timeout { what });
             }
         }

@@ -78,6 +78,9 @@ impl Reporter {
     }
 
     /// Reports in the background which version the server serves, and why it lacks a newer one. A long `error` is cut.
+    ///
+    /// If the server will never take a version, begin the error with `version ID is refused: `. A
+    /// [wait](super::Weights::wait_until_served) that needs this server then fails at once.
     pub fn set(&self, version: Option<VersionId>, error: &str) {
         self.0.0.send_modify(|reader| {
             (reader.step, reader.version) = version.map_or((0, 0), |id| (id.step, id.random));

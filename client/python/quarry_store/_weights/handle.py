@@ -151,6 +151,8 @@ def wait_until_served(
     After `publish_async`, the default is that version, and a failure of that publish is raised here.
 
     Raises `LostError` if the cluster has lost the current version, and `DeadlineError` after `timeout` seconds.
+
+    Raises `RefusedError` at once if too many servers refuse the current version. Each name counts as one server.
     """
     if servers < 0:
         raise InvalidArgumentError(f"servers must not be negative, found {servers}")
