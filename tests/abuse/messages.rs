@@ -757,7 +757,8 @@ async fn mutated_requests_about_heads_harm_nothing() {
     let spec = quarry_client::NamespaceSpec { copies: 1, ..quarry_client::NamespaceSpec::durable("models") };
     let namespace = fixture.cluster.client().await.create_namespace(spec).await.unwrap().info().id.0;
     let name = "model".to_owned();
-    let swap = v1::SwapHeadRequest { namespace, name: name.clone(), expected: 0, content: "head".into() };
+    let swap =
+        v1::SwapHeadRequest { namespace, name: name.clone(), expected: 0, content: "head".into(), write_format: 1 };
     send_with_mutants(directory, "/quarry.v1.Heads/SwapHead", &swap, seed).await;
     let reader = Some(v1::HeadReader { version: 7, server: "server".into(), step: 1, error: "none".into() });
     let owner = vec![1; 16].into();

@@ -7,7 +7,7 @@ use crate::support::{assert_values, crash, put_all};
 use quarry_client::{
     Client, Cluster, LocalPath, Namespace, NamespaceSpec, Objects, ObjectsSpec, Options,
     blocks::{BlockClient, BlockKey, BlockOptions, Group},
-    weights::{Layout, Rewind, Slice, Tensor},
+    weights::{Layout, Rewind, Slice, Tensor, VersionId, Weights},
 };
 use quarry_local::{LocalCluster, built_binary};
 use quarry_tests::{
@@ -246,14 +246,38 @@ async fn assert_weights_move(cluster: &TestCluster, step: u64) {
     let weights = client.weights("values", "policy").await.unwrap();
     let slice = Slice::whole(Tensor::new("bias", "U8", [WEIGHTS_BYTES]));
     if step > 1 {
-        let mut targets = [(slice.clone(), vec![0; WEIGHTS_BYTES])];
+        let mut targets = [(slice, vec![0; WEIGHTS_BYTES])];
         weights.wait(None, TIMEOUT).await.unwrap().read_into(&mut targets).await.unwrap();
         assert!(targets[0].1 == pattern(step - 1, WEIGHTS_BYTES));
     }
+    publish(&weights, step).await;
+}
+
+async fn publish(weights: &Weights, step: u64) -> VersionId {
+    let slice = Slice::whole(Tensor::new("bias", "U8", [WEIGHTS_BYTES]));
     let layout = Layout::plan(&[vec![slice.clone()]]).unwrap();
     let attempt = weights.begin(step, Rewind::Refuse).await.unwrap();
     weights.write(attempt, &layout, 0, &[(slice, pattern(step, WEIGHTS_BYTES))]).await.unwrap();
-    weights.commit(attempt, &layout).await.unwrap();
+    weights.commit(attempt, &layout).await.unwrap().id
+}
+
+/// The served version stays only in a finished upgrade. The last release then reads its model, but cannot change it.
+async fn assert_served_version_stays(cluster: &TestCluster, is_finished: bool) {
+    let name = format!("served-{is_finished}");
+    let weights = cluster.patient_client().await.weights("values", &name).await.unwrap();
+    let server = weights.report("server").await.unwrap();
+    server.set(Some(publish(&weights, 1).await), "");
+    weights.wait_until_served(None, 1, TIMEOUT).await.unwrap();
+    publish(&weights, 2).await;
+    publish(&weights, 3).await;
+
+    let (file, url) = (cluster.cluster_file(), format!("quarry://values/{name}"));
+    let listed = Build::Released.run(&file, "quarry", &["weights", "ls", &url, "--output", "json"]).await;
+    let listed = listed.expect_success();
+    assert_eq!(listed[0]["versions"].as_array().unwrap().len(), if is_finished { 3 } else { 2 }, "{listed}");
+    let activated = Build::Released.run(&file, "quarry", &["weights", "activate", &url, "2"]).await;
+    assert_eq!(activated.succeeded(), !is_finished, "{activated:?}");
+    assert_eq!(activated.stderr.contains("update this client"), is_finished, "{activated:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -283,7 +307,9 @@ async fn the_last_release_is_updated_and_rolled_back_under_load() {
             let hashes = cluster.raft_admin(&["hash"]).await.expect_success();
             assert!(hashes["groups"].as_array().unwrap().iter().all(|it| it["verdict"] == "same"), "{hashes}");
         }
-        assert_eq!(cluster.raft_admin(&["finish-upgrade"]).await.expect_success()["state_version"], 13);
+        assert_served_version_stays(&cluster, false).await;
+        assert_eq!(cluster.raft_admin(&["finish-upgrade"]).await.expect_success()["state_version"], 14);
+        assert_served_version_stays(&cluster, true).await;
         load.wait_for_progress().await;
         load.is_stopped.set(true);
     };

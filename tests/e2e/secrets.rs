@@ -229,7 +229,10 @@ impl Scene {
         listener.make("LookupShards", v1::LookupShardsRequest { items: vec![lookup] }).await;
         let name = "model".to_owned();
         listener
-            .make("SwapHead", v1::SwapHeadRequest { namespace, name: name.clone(), expected: 0, content: "h".into() })
+            .make(
+                "SwapHead",
+                v1::SwapHeadRequest { namespace, name: name.clone(), content: "h".into(), ..Default::default() },
+            )
             .await;
         listener
             .make(

@@ -15,6 +15,7 @@ mod nodes;
 mod rolling;
 mod silence;
 mod stop_drains;
+mod weights;
 mod writers;
 
 /// The first data node of a cluster.

@@ -105,7 +105,7 @@ class TestReleased:
         with repeating(released_client, pause=1):
             REFERENCE.follow("Upgrade with kustomize")
             admin.wait_until_whole()
-            assert "state version 13" in admin.run("raft-admin finish-upgrade")
+            assert "state version 14" in admin.run("raft-admin finish-upgrade")
         assert_upgraded_in_order(images.QUARRY)
         assert admin.run(f"{quarry} get --namespace saved 0", "client.pem") == "value 0"
 

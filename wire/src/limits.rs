@@ -112,8 +112,8 @@ pub const LABEL_BYTES_MAX: usize = 64;
 pub const NAMESPACE_NAME_BYTES_MAX: usize = 64;
 /// Maximum length of a head's name, which is that of its model.
 pub const HEAD_NAME_BYTES_MAX: usize = 128;
-/// Maximum content of a head.
-pub const HEAD_BYTES_MAX: usize = 2048;
+/// Maximum content of a head. Leaders of release 0.5.0 take 2,048 bytes, so a larger one needs a write format.
+pub const HEAD_BYTES_MAX: usize = 8192;
 /// Maximum heads of one namespace.
 pub const HEADS_PER_NAMESPACE_MAX: usize = 1024;
 /// Maximum holds and servers of all heads of one namespace.

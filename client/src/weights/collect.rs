@@ -23,7 +23,7 @@ impl Model {
     pub(super) async fn collect(&self) -> Result<Left, WeightsError> {
         let mut retired = self.stored().await?;
         let head = self.read().await?.head;
-        retired.retain(|attempt| head.has_retired(attempt.id));
+        retired.retain(|attempt| head.has_retired(*attempt));
         if retired.is_empty() {
             return Ok(Left::default());
         }

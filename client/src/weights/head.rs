@@ -2,14 +2,21 @@
 //!
 //! A version or attempt that the head does not name is *retired*, and no step names it again. Every step is idempotent, so
 //! a caller whose swap has had no reply decides again.
+//!
+//! Keeps *The served version stays*. An attempt is its ID together with its revision, which no other attempt has.
 
 use super::error::WeightsError;
 use serde::{Deserialize, Serialize};
 use std::{fmt, str::FromStr};
 
+/// What a reader must know. It may ignore further fields.
 const FORMAT: u32 = 1;
+/// What a client must know to change a head that records its served version. The directory enforces that.
+const WRITE_FORMAT_SERVED: u32 = 1;
 /// The current version and the one before it.
 const VERSIONS_KEPT: usize = 2;
+/// The most versions that stay only because a new leader may lack their reports. One failover leaves no more.
+const SPARE_MAX: usize = VERSIONS_KEPT;
 
 /// Names a version: its step and a random number, written as in `100-9f2c41d07a3be655`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
@@ -95,6 +102,14 @@ pub(super) struct Trainer<'a> {
     pub(super) has_claimed: bool,
 }
 
+/// What the directory's leader knows of the servers. With the default, a head keeps only its last versions.
+#[derive(Default, Debug)]
+pub(super) struct Reports {
+    pub(super) served: Vec<VersionId>,
+    /// A new leader may lack the reports of versions that began at or before this revision.
+    pub(super) unsure_up_to: u64,
+}
+
 /// The default stands for a model without a head.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Head {
@@ -103,6 +118,9 @@ pub(super) struct Head {
     attempt: Option<VersionId>,
     /// The current one is last.
     pub(super) versions: Vec<VersionInfo>,
+    /// The revision of the newest version that a server has reported. Invariant: that version is kept.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    served: Option<u64>,
 }
 
 impl Head {
@@ -117,6 +135,11 @@ impl Head {
 
     pub(super) fn encode(&self) -> Vec<u8> {
         if self.exists() { serde_json::to_vec(self).expect("a head has only numbers") } else { Vec::new() }
+    }
+
+    /// It stays 0 until the head needs more, so that older trainers keep their models.
+    pub(super) const fn write_format(&self) -> u32 {
+        if self.served.is_some() { WRITE_FORMAT_SERVED } else { 0 }
     }
 
     pub(super) const fn exists(&self) -> bool {
@@ -143,8 +166,17 @@ impl Head {
         }
     }
 
-    pub(super) fn has_retired(&self, id: VersionId) -> bool {
-        self.attempt != Some(id) && self.version(id).is_none()
+    pub(super) fn has_retired(&self, attempt: Attempt) -> bool {
+        self.attempt != Some(attempt.id) && !self.keeps(attempt)
+    }
+
+    fn keeps(&self, attempt: Attempt) -> bool {
+        self.versions.iter().any(|version| version.attempt() == attempt)
+    }
+
+    /// The number of versions that stay only because a new leader may lack their reports.
+    pub(super) fn spare(&self) -> usize {
+        self.versions.iter().rev().skip(VERSIONS_KEPT).filter(|it| Some(it.revision) != self.served).count()
     }
 
     /// Claims the model, and retires any earlier attempt. A refused step fences no other trainer.
@@ -153,19 +185,47 @@ impl Head {
         if let Some(current) = self.current().filter(|it| id.step < it.id.step && rewind == Rewind::Refuse) {
             return Err(WeightsError::StepBehind { step: id.step, current: current.id.step });
         }
-        Ok(Self { format: FORMAT, claim: trainer.claim, attempt: Some(id), versions: self.versions.clone() })
+        Ok(Self { format: FORMAT, claim: trainer.claim, attempt: Some(id), ..self.clone() })
     }
 
-    pub(super) fn commit(&self, trainer: Trainer<'_>, version: VersionInfo) -> Result<Self, WeightsError> {
-        if self.version(version.id).is_some() {
+    pub(super) fn commit(
+        &self,
+        trainer: Trainer<'_>,
+        version: VersionInfo,
+        reports: &Reports,
+    ) -> Result<Self, WeightsError> {
+        if self.keeps(version.attempt()) {
             return Ok(self.clone());
         }
         if self.attempt != Some(version.id) {
             self.check_claim(trainer)?;
             return Err(WeightsError::Superseded { step: version.id.step });
         }
-        let kept = &self.versions[self.versions.len().saturating_sub(VERSIONS_KEPT - 1)..];
-        Ok(Self { attempt: None, versions: [kept, &[version]].concat(), ..*self })
+        Ok(Self { attempt: None, versions: [&self.versions[..], &[version]].concat(), ..*self }.retire(reports))
+    }
+
+    /// Retires the spare versions that `reports` rule out. They were listed during the attempt `id`, so they are stale if
+    /// that has ended.
+    pub(super) fn settle(&self, id: VersionId, reports: &Reports) -> Self {
+        if self.attempt == Some(id) { self.retire(reports) } else { self.clone() }
+    }
+
+    /// Records the newest served version. Keeps it, the last versions, and those between them that may be served.
+    fn retire(&self, reports: &Reports) -> Self {
+        let (earlier, last) = self.versions.split_at(self.versions.len().saturating_sub(VERSIONS_KEPT));
+        let is_served = |it: &&VersionInfo| Some(it.revision) == self.served || reports.served.contains(&it.id);
+        let served = self.versions.iter().rfind(is_served).map(|it| it.revision);
+        let is_newest_served = |it: &VersionInfo| Some(it.revision) == served;
+
+        let mut versions = Vec::new();
+        if !last.iter().any(is_newest_served) {
+            let place = earlier.iter().position(is_newest_served);
+            let (older, newer) = earlier.split_at(place.map_or(0, |place| place + 1));
+            versions.extend(older.last());
+            versions.extend(newer.iter().filter(|it| it.revision <= reports.unsure_up_to).take(SPARE_MAX));
+        }
+        versions.extend(last);
+        Self { versions, served, ..*self }
     }
 
     pub(super) fn abort(&self, id: VersionId) -> Self {
@@ -202,28 +262,65 @@ pub(super) mod tests {
         VersionInfo { id, bytes: 8, published_ms: 0, revision: step, values: 2, manifest_parts: 1 }
     }
 
-    pub(in crate::weights) fn published(steps: &[u64]) -> Head {
+    const NONE: &Reports = &Reports { served: Vec::new(), unsure_up_to: 0 };
+
+    fn reports(served: &[u64], unsure_up_to: u64) -> Reports {
+        Reports { served: served.iter().map(|step| version(*step).id).collect(), unsure_up_to }
+    }
+
+    fn publish(head: Head, steps: &[u64], reports: &Reports) -> Head {
         let publish = |head: Head, step: &u64| {
-            head.begin(OLD, version(*step).id, Rewind::Refuse).unwrap().commit(OLD, version(*step)).unwrap()
+            head.begin(OLD, version(*step).id, Rewind::Refuse).unwrap().commit(OLD, version(*step), reports).unwrap()
         };
-        steps.iter().fold(Head::default(), publish)
+        steps.iter().fold(head, publish)
+    }
+
+    pub(in crate::weights) fn published(steps: &[u64]) -> Head {
+        publish(Head::default(), steps, NONE)
+    }
+
+    fn steps(head: &Head) -> Vec<u64> {
+        head.versions.iter().map(|version| version.id.step).collect()
+    }
+
+    #[test]
+    fn the_newest_served_version_stays_until_a_newer_one_is_served() {
+        let head = publish(published(&[1, 2]), &[3], &reports(&[1, 2, 9], 0));
+        let head = publish(head, &[4, 5], &reports(&[1], 0));
+        assert_eq!((steps(&head), head.spare(), head.write_format()), (vec![2, 4, 5], 0, WRITE_FORMAT_SERVED));
+        assert_eq!(steps(&publish(head.clone(), &[6], &reports(&[2, 4], 0))), [4, 5, 6]);
+        assert_eq!(steps(&publish(head.clone(), &[6], &reports(&[2, 5], 0))), [5, 6]);
+        let rolled_back = head.activate(OLD, version(2).id).unwrap();
+        assert_eq!(steps(&publish(rolled_back, &[6, 7], NONE)), [2, 6, 7]);
+    }
+
+    #[test]
+    fn a_version_whose_report_a_new_leader_may_lack_is_not_retired() {
+        let head = publish(publish(published(&[1]), &[2, 3], &reports(&[1], 0)), &[4, 5, 6], &reports(&[], 3));
+        assert_eq!((steps(&head), head.spare()), (vec![1, 2, 3, 5, 6], 2));
+        let running = head.begin(OLD, version(7).id, Rewind::Refuse).unwrap();
+        assert_eq!(steps(&running.settle(version(7).id, &reports(&[3], 3))), [3, 5, 6]);
+        assert_eq!(steps(&running.settle(version(7).id, NONE)), [1, 5, 6]);
+        assert_eq!(running.settle(version(6).id, NONE), running);
+        assert_eq!(publish(head, &[7, 8, 9], &reports(&[], 9)).spare(), SPARE_MAX);
     }
 
     #[test]
     fn the_last_two_versions_stay_and_a_repeated_commit_changes_nothing() {
         let head = published(&[1, 2, 3]);
         assert_eq!(head.versions, [version(2), version(3)]);
-        assert!(head.has_retired(version(1).id));
-        assert_eq!(head.commit(OLD, version(2)).unwrap(), head);
+        assert!(head.has_retired(version(1).attempt()));
+        assert!(head.has_retired(Attempt { revision: 1, ..version(2).attempt() }), "an earlier attempt with that ID");
+        assert_eq!(head.commit(OLD, version(2), NONE).unwrap(), head);
     }
 
     #[test]
     fn a_new_trainer_fences_the_old_one_and_retires_its_attempt() {
         let running = published(&[1]).begin(OLD, version(2).id, Rewind::Refuse).unwrap();
-        assert!(!running.has_retired(version(2).id));
+        assert!(!running.has_retired(version(2).attempt()));
         let head = running.begin(NEW, version(3).id, Rewind::Refuse).unwrap();
-        assert!(head.has_retired(version(2).id));
-        assert!(matches!(head.commit(OLD, version(2)), Err(WeightsError::Fenced { .. })));
+        assert!(head.has_retired(version(2).attempt()));
+        assert!(matches!(head.commit(OLD, version(2), NONE), Err(WeightsError::Fenced { .. })));
         assert!(matches!(head.begin(OLD, version(4).id, Rewind::Allow), Err(WeightsError::Fenced { .. })));
         assert!(matches!(head.activate(OLD, version(1).id), Err(WeightsError::Fenced { .. })));
         assert_eq!(head.abort(version(2).id), head);
@@ -238,7 +335,7 @@ pub(super) mod tests {
         assert_eq!([later(&head, 2), later(&head, 4), later(&head, 5)], [vec![2, 3, 4, 5], vec![4, 5], vec![5]]);
         let rolled_back = head.activate(OLD, version(4).id).unwrap();
         assert_eq!([later(&rolled_back, 4), later(&rolled_back, 5)], [vec![4], vec![4, 5]]);
-        let rewound = head.begin(OLD, version(1).id, Rewind::Allow).unwrap().commit(OLD, version(1)).unwrap();
+        let rewound = head.begin(OLD, version(1).id, Rewind::Allow).unwrap().commit(OLD, version(1), NONE).unwrap();
         assert_eq!(later(&rewound, 1), [1]);
     }
 
@@ -260,6 +357,11 @@ pub(super) mod tests {
     fn the_stored_form_of_a_head_stays_readable() {
         let stored = r#"{"format":1,"claim":1,"attempt":null,"versions":[{"id":{"step":1,"random":101},"bytes":8,"published_ms":0,"revision":1,"values":2,"manifest_parts":1}]}"#;
         assert_eq!(Head::decode(stored.as_bytes()).unwrap(), published(&[1]));
+        assert_eq!((published(&[1]).encode(), published(&[1]).write_format()), (stored.into(), 0));
+        let served = publish(published(&[1]), &[2], &reports(&[1], 0));
+        let text = String::from_utf8(served.encode()).unwrap();
+        assert!(text.starts_with(r#"{"format":1,"#) && text.ends_with(r#"],"served":1}"#), "{text}");
+        assert_eq!(Head::decode(text.as_bytes()).unwrap(), served);
         assert!(Head::decode(stored.replace(r#""format":1"#, r#""format":2"#).as_bytes()).is_err());
         assert_eq!(version(1).id.to_string().parse::<VersionId>().unwrap(), version(1).id);
     }

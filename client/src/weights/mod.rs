@@ -20,7 +20,7 @@
 //! ```
 //!
 //! A version consists of ordinary values: its *packs*, which hold *tiles* of its tensors, and its manifest. It exists
-//! once the model's *head* in the directory names it. Keeps *Whole versions* and *Holds hold*.
+//! once the model's *head* in the directory names it. Keeps *Whole versions*, *Holds hold* and *The served version stays*.
 //!
 //! | module | responsibility |
 //! | --- | --- |

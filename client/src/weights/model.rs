@@ -2,7 +2,7 @@
 
 use super::{
     error::WeightsError,
-    head::{Head, Trainer, VersionId, VersionInfo},
+    head::{Head, Reports, Trainer, VersionId, VersionInfo},
     keys::Keys,
     window::SpareWindows,
 };
@@ -115,6 +115,7 @@ impl Model {
                 name: self.name.clone(),
                 expected: seen.revision,
                 content: Bytes::from(next.encode()),
+                write_format: next.write_format(),
             };
             seen =
                 self.session().control.call_leader(DIRECTORY, rpc::swap_head(&request), deadline).await?.try_into()?;
@@ -128,6 +129,17 @@ impl Model {
             .control
             .call_leader(DIRECTORY, rpc::list_readers(&request), self.session().deadline()?)
             .await?)
+    }
+
+    /// There are none until the cluster's upgrade is finished, because an older client could drop their record.
+    pub(super) async fn reports(&self) -> Result<Reports, WeightsError> {
+        let known = self.readers().await?;
+        if !known.has_write_formats {
+            return Ok(Reports::default());
+        }
+        let servers = known.readers.iter().filter(|it| !it.server.is_empty());
+        let served = servers.map(|it| VersionId { step: it.step, random: it.version }).collect();
+        Ok(Reports { served, unsure_up_to: known.unsure_up_to })
     }
 
     /// All keys that begin with `folder`.

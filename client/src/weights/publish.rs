@@ -10,15 +10,16 @@ use super::{
 };
 use crate::{boxed, error::PutError, types::PutItem};
 use bytes::Bytes;
+use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 /// The size of the values of a manifest.
 const MANIFEST_PART_BYTES: usize = 1 << 20;
-/// With more retired versions than this that a new leader cannot vouch for, a publish waits until it can. A fast trainer
+/// With more old versions than this that a new leader cannot vouch for, a publish waits until it can. A fast trainer
 /// would otherwise fill its quota after a failover.
 const UNSURE_MAX: usize = 1;
 /// A namespace needs space for this many versions.
-const VERSIONS_AT_ONCE: u64 = 4;
+const VERSIONS_AT_ONCE: u64 = 5;
 
 impl Weights {
     /// Begins to publish a version, and deletes what earlier ones have left.
@@ -34,12 +35,24 @@ impl Weights {
         let trainer = model.trainer();
         let seen = model.change(&|head| head.begin(trainer, id, rewind)).await?;
         model.record_claim();
-        let left = model.collect().await?;
-        if left.unsure > UNSURE_MAX {
-            sleep(left.unsure_for).await;
+
+        let mut spare = seen.head.spare();
+        if spare > 0 {
+            spare = self.settle(id).await?;
+        }
+        if spare + model.collect().await?.unsure > UNSURE_MAX {
+            sleep(Duration::from_millis(model.readers().await?.unsure_for_ms.into())).await;
+            self.settle(id).await?;
             model.collect().await?;
         }
         Ok(Attempt { id, revision: seen.revision })
+    }
+
+    /// Retires the versions that were kept for a new leader, as far as it knows by now. Returns how many remain.
+    #[boxed]
+    async fn settle(&self, attempt: VersionId) -> Result<usize, WeightsError> {
+        let reports = self.model.reports().await?;
+        Ok(self.model.change(&|head| Ok(head.settle(attempt, &reports))).await?.head.spare())
     }
 
     /// Writes the part of `rank`. `sources` are the slices that it gave for the layout, each with its elements in C order.
@@ -64,8 +77,8 @@ impl Weights {
         }
     }
 
-    /// Makes the attempt the current version, if the cluster has all its values. It then deletes the retired versions that
-    /// no reader holds.
+    /// Makes the attempt the current version, if the cluster has all its values. The version before it stays, and so does
+    /// the newest one that a server has served. It then deletes the others that no reader holds.
     ///
     /// # Errors
     /// [`WeightsError::Lost`] if a rank has not written, or a value has no copy left; [`WeightsError::Fenced`];
@@ -88,11 +101,11 @@ impl Weights {
         };
         put(model.namespace.clone(), items).await?;
 
-        let is_whole = model.is_whole(&version).await?;
+        let (is_whole, reports) = tokio::try_join!(model.is_whole(&version), model.reports())?;
         let trainer = model.trainer();
         let commit = |head: &Head| {
             // A successor deletes the values of this attempt, so a refusal of the head names the real cause.
-            let next = head.commit(trainer, version)?;
+            let next = head.commit(trainer, version, &reports)?;
             if is_whole { Ok(next) } else { Err(WeightsError::Lost { version: version.id }) }
         };
         model.change(&commit).await?;

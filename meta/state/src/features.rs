@@ -53,6 +53,8 @@ pub(crate) enum Feature {
     ComputedMd5,
     /// The directory stores heads.
     Heads,
+    /// A head can refuse the swaps of older clients.
+    WriteFormats,
 }
 
 impl Feature {
@@ -76,6 +78,7 @@ impl Feature {
             Self::Keeps | Self::RewriteCredit => StateVersion::V11,
             Self::MetadataBudget | Self::Receipts | Self::PinShares => StateVersion::V12,
             Self::DueUploadsStay | Self::ComputedMd5 | Self::Heads => StateVersion::V13,
+            Self::WriteFormats => StateVersion::V14,
         }
     }
 }

@@ -4,7 +4,7 @@
 //! snapshot = magic "QRYS" (4) ‖ state version (2, LE) ‖ machine: 0 directory, 1 shard (1) ‖ postcard(state)
 //! ```
 //! Versions 7 and 8 each append their fields to the layout of the version before. Version 9 appends the fields of both,
-//! which may be unused, and its own. Versions 10 to 13 each append their fields to the layout before.
+//! which may be unused, and its own. Versions 10 to 14 each append their fields to the layout before.
 //!
 //! All maps are ordered, so equal states have equal bytes and replicas can compare their SHA-256. Indexes are not
 //! stored: decoding rebuilds them and validates the state.
@@ -54,6 +54,8 @@ pub(crate) trait Stored: Serialize + DeserializeOwned {
     type Version12: Serialize + DeserializeOwned;
     /// The fields that version 13 appends to the layout of version 12.
     type Version13: Serialize + DeserializeOwned;
+    /// The fields that version 14 appends to the layout of version 13.
+    type Version14: Serialize + DeserializeOwned;
 
     /// The appended fields that the state's version has. A state with the second has the first.
     fn extensions(&self) -> (Option<&Self::Durable>, Option<&Self::Objects>);
@@ -84,6 +86,11 @@ pub(crate) trait Stored: Serialize + DeserializeOwned {
     fn extension_13(&self) -> Option<impl Serialize>;
 
     fn extended_13(self, fields: Self::Version13) -> Self;
+
+    /// The fields of version 14, if the state has that version. It then has version 13 too.
+    fn extension_14(&self) -> Option<Self::Version14>;
+
+    fn extended_14(self, fields: Self::Version14) -> Self;
 }
 
 /// Why a snapshot cannot be loaded.
@@ -137,7 +144,9 @@ pub(crate) fn encode_to<T: Stored>(machine: Machine, state: &T, out: impl io::Wr
     let fields_11 = state.extension_11();
     let fields_12 = state.extension_12();
     let fields_13 = state.extension_13();
+    let fields_14 = state.extension_14();
     let version = match (&fields_9, state.extensions()) {
+        (Some(_), _) if fields_14.is_some() => StateVersion::V14,
         (Some(_), _) if fields_13.is_some() => StateVersion::V13,
         (Some(_), _) if fields_12.is_some() => StateVersion::V12,
         (Some(_), _) if fields_11.is_some() => StateVersion::V11,
@@ -162,6 +171,7 @@ pub(crate) fn encode_to<T: Stored>(machine: Machine, state: &T, out: impl io::Wr
     written = written.and_then(|()| sink.append(fields_11));
     written = written.and_then(|()| sink.append(fields_12));
     written = written.and_then(|()| sink.append(fields_13));
+    written = written.and_then(|()| sink.append(fields_14));
 
     if let Some(error) = sink.failed {
         return Err(error);
@@ -236,6 +246,9 @@ fn decode_appended<'de, T: Stored, F: de_flavors::Flavor<'de>>(
     }
     if version >= 13 {
         state = state.extended_13(Deserialize::deserialize(&mut *decoder)?);
+    }
+    if version >= 14 {
+        state = state.extended_14(Deserialize::deserialize(&mut *decoder)?);
     }
     Ok(state)
 }

@@ -32,6 +32,8 @@ pub enum StateVersion {
     V12,
     /// The version of release 0.5.0.
     V13,
+    /// The version of release 0.6.0.
+    V14,
 }
 
 struct Row {
@@ -47,7 +49,7 @@ impl StateVersion {
     pub const BASELINE: Self = Self::V13;
     /// The version of a new cluster. A service that needs some version asks for that one by its number, because an updated
     /// cluster lacks the newest until its upgrade is finished.
-    pub const NEWEST: Self = Self::V13;
+    pub const NEWEST: Self = Self::V14;
 
     const fn row(self) -> Row {
         match self {
@@ -59,6 +61,7 @@ impl StateVersion {
             Self::V11 => Row { number: 11, storage_version: 6, adds: "TTLs that wait for markers" },
             Self::V12 => Row { number: 12, storage_version: 7, adds: "limits on metadata" },
             Self::V13 => Row { number: 13, storage_version: 8, adds: "TTLs that wait for uploads" },
+            Self::V14 => Row { number: 14, storage_version: 9, adds: "weights that stay while they are served" },
         }
     }
 
@@ -86,14 +89,14 @@ impl ShardCommand {
     /// Raises a shard from any earlier version to [`StateVersion::BASELINE`].
     pub const ENTER_BASELINE: Self = Self::EnableVersion13;
     /// Raises a shard to [`StateVersion::NEWEST`].
-    pub const ENTER_NEWEST: Self = Self::EnableVersion13;
+    pub const ENTER_NEWEST: Self = Self::EnableVersion14;
 }
 
 impl DirectoryCommand {
     /// Raises the directory from any earlier version to [`StateVersion::BASELINE`].
     pub const ENTER_BASELINE: Self = Self::EnableVersion13;
     /// Raises the directory to [`StateVersion::NEWEST`].
-    pub const ENTER_NEWEST: Self = Self::EnableVersion13;
+    pub const ENTER_NEWEST: Self = Self::EnableVersion14;
 }
 
 impl Shard {

@@ -6,7 +6,8 @@ use quarry_proto::{
     refusal::Refusal,
     v1::{
         self, admin_client::AdminClient, control_client::ControlClient, durability_client::DurabilityClient,
-        encryption_client::EncryptionClient, objects_client::ObjectsClient, registry_client::RegistryClient,
+        encryption_client::EncryptionClient, heads_client::HeadsClient, objects_client::ObjectsClient,
+        registry_client::RegistryClient,
     },
 };
 use quarry_trust::Trust;
@@ -150,6 +151,9 @@ impl Node {
     }
     pub(crate) fn encryption(&self) -> EncryptionClient<Link> {
         EncryptionClient::new(self.link())
+    }
+    pub(crate) fn heads(&self) -> HeadsClient<Link> {
+        HeadsClient::new(self.link())
     }
     pub(crate) fn admin(&self) -> AdminClient<Link> {
         AdminClient::new(self.link())

@@ -1,13 +1,13 @@
 //! Folders whose groups are below the baseline state version.
 
-use crate::cluster::{Cluster, Node, UUID, identity, root, until};
+use crate::cluster::{Cluster, Node, UUID, identity, refusal, root, until};
 use quarry_meta::recovery::Survivor;
 use quarry_meta_state::{
     Directory, RequestId, Shard, StateVersion,
     directory::{self, DirectoryCommand, Policy},
     shard::{Settings, ShardCommand, Version9Command, durable::DurableCommand},
 };
-use quarry_proto::v1;
+use quarry_proto::{cause::Cause, v1};
 use quarry_raft::{GroupId, LogIndex, LogPosition, Offline, RaftNodeId, Seed, SnapshotWriter, Term};
 use quarry_wire::{
     certificate::Role,
@@ -124,4 +124,31 @@ async fn a_recovery_raises_all_groups_offline() {
     let state = |group| offline.state(GroupId(group)).unwrap().unwrap().1;
     assert!(Directory::decode_from(state(0)).unwrap().has_entered(StateVersion::BASELINE));
     assert!(Shard::decode_from(state(1)).unwrap().has_entered(StateVersion::BASELINE));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_a_finished_upgrade_allows_a_head_that_older_clients_cannot_change() {
+    let policy = Policy::new(Class::Durable, 1);
+    let create = DirectoryCommand::CreateNamespace { request: REQUEST, name: "models".to_owned(), policy };
+    let cluster = start_from(1, vec![create], Vec::new()).await;
+    let namespace = cluster.describe().await.changes.unwrap().namespaces[0].id;
+    let swap = async |expected, write_format| {
+        let request = v1::SwapHeadRequest { namespace, name: "m".into(), expected, content: "a".into(), write_format };
+        cluster.nodes[0].heads().swap_head(request).await
+    };
+    let has_write_formats = async || {
+        let list =
+            async |node: &Node| node.heads().list_readers(v1::ListReadersRequest { namespace, name: "m".into() }).await;
+        cluster.call_leader(list).await.unwrap().has_write_formats
+    };
+    assert!(!has_write_formats().await);
+    let plain = swap(0, 0).await.unwrap().into_inner().revision;
+    assert_eq!(Cause::of(&refusal(swap(plain, 1).await)), Cause::StateVersion);
+
+    let finish = async |node: &Node| node.admin().finish_upgrade(v1::FinishUpgradeRequest {}).await;
+    cluster.call_leader(finish).await.unwrap();
+    assert!(has_write_formats().await);
+    let raised = swap(plain, 1).await.unwrap().into_inner().revision;
+    let refused = refusal(swap(raised, 0).await).to_string();
+    assert!(refused.contains("the model \"m\"") && refused.ends_with("update this client"), "{refused}");
 }

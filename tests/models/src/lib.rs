@@ -43,6 +43,8 @@ mod removal;
 #[cfg(test)]
 mod rollback;
 #[cfg(test)]
+mod served;
+#[cfg(test)]
 mod set;
 #[cfg(test)]
 mod staging;

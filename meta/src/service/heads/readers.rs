@@ -9,7 +9,7 @@ use quarry_wire::{
     limits::{READER_TTL, READERS_PER_NAMESPACE_MAX},
     units::millis,
 };
-use std::{collections::BTreeMap, time::Duration};
+use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 use tokio::time::Instant;
 
 /// How often expired entries are freed.
@@ -26,6 +26,8 @@ pub(super) struct ReaderId {
 struct Entry {
     reader: v1::HeadReader,
     expires: Instant,
+    /// When this leader first heard from it.
+    since: Instant,
 }
 
 /// The readers of one term.
@@ -58,7 +60,8 @@ impl Readers {
         let entries = self.by_namespace.entry(namespace).or_default();
         let fits = entries.len() < READERS_PER_NAMESPACE_MAX || entries.contains_key(&id);
         if fits {
-            entries.insert(id, Entry { reader, expires: now + READER_TTL });
+            let since = entries.get(&id).map_or(now, |entry| entry.since);
+            entries.insert(id, Entry { reader, expires: now + READER_TTL, since });
         }
         fits
     }
@@ -69,12 +72,16 @@ impl Readers {
         }
     }
 
-    /// The readers of one head. Equal holds appear once.
+    /// The readers of one head. Equal holds appear once. A restarted server comes before the entry of its last run.
     pub(super) fn list(&self, now: Instant, namespace: NamespaceId, head: &str) -> v1::ListReadersReply {
         let entries = self.by_namespace.get(&namespace).into_iter().flatten();
         let live = entries.filter(|(id, entry)| id.head == head && now < entry.expires);
-        let mut readers = Vec::from_iter(live.map(|(_, entry)| entry.reader.clone()));
-        readers.sort_by(|one, other| (&one.server, one.version).cmp(&(&other.server, other.version)));
+        let mut live = Vec::from_iter(live.map(|(_, entry)| entry));
+        live.sort_by_key(|&entry| {
+            let reader = &entry.reader;
+            (&reader.server, reader.server.is_empty().then_some(reader.version), Reverse(entry.since))
+        });
+        let mut readers = Vec::from_iter(live.into_iter().map(|entry| entry.reader.clone()));
         readers.dedup_by(|one, other| one.server.is_empty() && one == other);
 
         let unsure_for = (self.began + READER_TTL).saturating_duration_since(now);
@@ -82,6 +89,7 @@ impl Readers {
             readers,
             unsure_up_to: if unsure_for.is_zero() { 0 } else { self.inherited_revision },
             unsure_for_ms: u32::try_from(millis(unsure_for)).unwrap_or(u32::MAX),
+            ..Default::default()
         }
     }
 }
@@ -112,6 +120,17 @@ mod tests {
         assert_eq!(readers.list(began, MODELS, "other").readers, []);
         assert!(readers.record(began + READER_TTL / 2, MODELS, id(3), hold(11)));
         assert_eq!(readers.list(began + READER_TTL, MODELS, "m").readers, [hold(11)]);
+    }
+
+    #[test]
+    fn a_restarted_server_comes_before_the_entry_of_its_last_run() {
+        let began = Instant::now();
+        let mut readers = Readers::new(began, 0);
+        let server = |version| v1::HeadReader { server: "a".to_owned(), ..hold(version) };
+        for (seconds, number, version) in [(0, 1, 10), (1, 2, 11), (2, 1, 10)] {
+            assert!(readers.record(began + Duration::from_secs(seconds), MODELS, id(number), server(version)));
+        }
+        assert_eq!(readers.list(began + Duration::from_secs(2), MODELS, "m").readers, [server(11), server(10)]);
     }
 
     #[test]

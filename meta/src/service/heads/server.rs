@@ -8,10 +8,10 @@ use crate::{
 };
 use parking_lot::Mutex;
 use quarry_meta_state::{
-    Directory,
+    Directory, StateVersion,
     directory::{DirectoryCommand, DirectoryOutcome, HeadRefusal, HeadSwap},
 };
-use quarry_proto::{convert, refusal::Refusal, services::Heads, v1};
+use quarry_proto::{cause::Cause, convert, refusal::Refusal, services::Heads, v1};
 use quarry_raft::Term;
 use quarry_trust::Caller;
 use quarry_wire::{
@@ -41,7 +41,7 @@ impl HeadsService {
     }
 
     async fn swap(&self, request: v1::SwapHeadRequest, deadline: Instant) -> Result<v1::Head, Refusal> {
-        let v1::SwapHeadRequest { name, expected, content, .. } = request;
+        let v1::SwapHeadRequest { name, expected, content, write_format, .. } = request;
         let namespace = NamespaceId(request.namespace);
         check_length("name", &name, HEAD_NAME_BYTES_MAX)?;
         check_length("content", &content, HEAD_BYTES_MAX)?;
@@ -49,7 +49,18 @@ impl HeadsService {
         self.with_readers(|_| ())?;
 
         let swap = HeadSwap { namespace, name: name.clone(), expected, content: content.into() };
-        match self.groups.directory.propose(DirectoryCommand::SwapHead(swap), deadline).await?.outcome {
+        let command = if write_format == 0 {
+            DirectoryCommand::SwapHead(swap)
+        } else {
+            self.require_write_formats(namespace, deadline).await?;
+            DirectoryCommand::SwapHeadInFormat { swap, write_format }
+        };
+        match self.groups.directory.propose(command, deadline).await?.outcome {
+            DirectoryOutcome::Head(Err(HeadRefusal::OldClient)) => Err(Refusal::malformed(
+                &format!("a client that changes the model {name:?}"),
+                "as new as the one that last published it (release 0.6.0 or later)",
+                "an older one, which would delete versions that must stay: update this client",
+            )),
             DirectoryOutcome::Head(Err(HeadRefusal::TooMany)) => {
                 Err(refusals::too_large("models in a namespace", HEADS_PER_NAMESPACE_MAX, HEADS_PER_NAMESPACE_MAX + 1))
             }
@@ -112,7 +123,20 @@ impl HeadsService {
     ) -> Result<v1::ListReadersReply, Refusal> {
         let namespace = NamespaceId(request.namespace);
         self.confirm(namespace, deadline).await?;
-        self.with_readers(|readers| readers.list(Instant::now(), namespace, &request.name))
+        let listed = self.with_readers(|readers| readers.list(Instant::now(), namespace, &request.name))?;
+        Ok(v1::ListReadersReply { has_write_formats: self.has_write_formats(), ..listed })
+    }
+
+    fn has_write_formats(&self) -> bool {
+        self.groups.directory.read(|directory| directory.has_entered(StateVersion::V14))
+    }
+
+    async fn require_write_formats(&self, namespace: NamespaceId, deadline: Instant) -> Result<(), Refusal> {
+        if !self.has_write_formats() {
+            // A new leader may not have applied the upgrade yet.
+            self.confirm(namespace, deadline).await?;
+        }
+        if self.has_write_formats() { Ok(()) } else { Err(Cause::StateVersion.refusal(14, 13)) }
     }
 
     /// Makes the following reads linearizable.

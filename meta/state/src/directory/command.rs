@@ -158,6 +158,15 @@ pub enum DirectoryCommand {
     EnableVersion13,
     /// Replaces a head. The leader proposes it only in state version 13.
     SwapHead(HeadSwap),
+    /// Like `EnableVersion13`, for state version 14, which includes version 13.
+    EnableVersion14,
+    /// Like `SwapHead`, whose write format is 0. The leader proposes it only in state version 14.
+    SwapHeadInFormat {
+        /// The swap.
+        swap: HeadSwap,
+        /// The head's [write format](super::Head::write_format) afterwards.
+        write_format: u32,
+    },
 }
 
 /// The result of a [`DirectoryCommand`].
@@ -192,7 +201,7 @@ pub enum DirectoryOutcome {
     Identified,
     /// Result of `AnnounceStop`.
     StopAnnounced,
-    /// Result of `SwapHead`.
+    /// Result of `SwapHead` and `SwapHeadInFormat`.
     Head(Result<(), HeadRefusal>),
 }
 

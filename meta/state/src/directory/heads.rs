@@ -1,6 +1,9 @@
 //! Heads: small named records of a namespace, which change only by compare-and-swap. State version 13 adds them.
 //!
 //! The directory does not interpret a head. The client keeps the versions of a model's weights in one.
+//!
+//! A client drops the fields that it does not know. From state version 14, a head therefore has a *write format*, which no
+//! swap may lower. Keeps *The served version stays*.
 
 use super::Directory;
 use crate::Feature;
@@ -18,6 +21,10 @@ pub struct Head {
     pub revision: u64,
     /// Never empty.
     pub content: Vec<u8>,
+    /// Only a client that knows this format may replace the content. Any client may remove the head. Snapshots store this
+    /// field separately, and it is 0 before state version 14.
+    #[serde(skip)]
+    pub write_format: u32,
 }
 
 /// Replaces a head. The leader validates the lengths.
@@ -36,7 +43,7 @@ pub struct HeadSwap {
 /// Why a head was not replaced.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum HeadRefusal {
-    /// The directory has not entered state version 13.
+    /// The directory has not entered state version 13, or 14 for a write format.
     OldVersion,
     /// The namespace does not exist.
     UnknownNamespace,
@@ -44,6 +51,8 @@ pub enum HeadRefusal {
     Changed,
     /// The namespace has [`HEADS_PER_NAMESPACE_MAX`] others.
     TooMany,
+    /// The head has a higher write format than the swap.
+    OldClient,
 }
 
 /// The heads of all namespaces.
@@ -54,15 +63,35 @@ pub(crate) struct Heads {
     pub(super) by_namespace: BTreeMap<NamespaceId, BTreeMap<String, Head>>,
 }
 
+/// The write formats other than 0, by the revision of their head.
+pub(super) type WriteFormats = BTreeMap<u64, u32>;
+
+impl Heads {
+    pub(super) fn write_formats(&self) -> WriteFormats {
+        let heads = self.by_namespace.values().flat_map(BTreeMap::values);
+        heads.filter(|head| head.write_format != 0).map(|head| (head.revision, head.write_format)).collect()
+    }
+
+    pub(super) fn restore_write_formats(&mut self, formats: &WriteFormats) {
+        for head in self.by_namespace.values_mut().flat_map(BTreeMap::values_mut) {
+            head.write_format = formats.get(&head.revision).copied().unwrap_or_default();
+        }
+    }
+}
+
 impl Directory {
-    pub(super) fn swap_head(&mut self, swap: HeadSwap) -> Result<(), HeadRefusal> {
+    pub(super) fn swap_head(&mut self, swap: HeadSwap, write_format: u32) -> Result<(), HeadRefusal> {
         let HeadSwap { namespace, name, expected, content } = swap;
-        if !self.supports(Feature::Heads) {
+        if !self.supports(if write_format == 0 { Feature::Heads } else { Feature::WriteFormats }) {
             return Err(HeadRefusal::OldVersion);
         }
         self.namespace(namespace).ok_or(HeadRefusal::UnknownNamespace)?;
-        if self.head(namespace, &name).map_or(0, |head| head.revision) != expected {
+        let head = self.head(namespace, &name);
+        if head.map_or(0, |head| head.revision) != expected {
             return Err(HeadRefusal::Changed);
+        }
+        if !content.is_empty() && head.is_some_and(|head| write_format < head.write_format) {
+            return Err(HeadRefusal::OldClient);
         }
 
         let revision = self.heads.last_revision.max(u64::from(self.generation().0) << GENERATION_SHIFT) + 1;
@@ -72,7 +101,7 @@ impl Directory {
         } else if expected == 0 && heads.len() >= HEADS_PER_NAMESPACE_MAX {
             return Err(HeadRefusal::TooMany);
         } else {
-            heads.insert(name, Head { revision, content });
+            heads.insert(name, Head { revision, content, write_format });
         }
         self.heads.last_revision = revision;
         Ok(())
@@ -95,9 +124,11 @@ impl Directory {
         self.heads.last_revision
     }
 
-    /// Whether every head belongs to a namespace, and has a revision that was issued.
+    /// Whether every head belongs to a namespace, has a revision that was issued, and a write format that a snapshot stores.
     pub(super) fn are_heads_valid(&self) -> bool {
         let is_issued = |head: &Head| (1..=self.heads.last_revision).contains(&head.revision);
-        self.heads.by_namespace.iter().all(|(id, heads)| self.namespace(*id).is_some() && heads.values().all(is_issued))
+        let is_valid =
+            |head: &Head| is_issued(head) && (head.write_format == 0 || self.supports(Feature::WriteFormats));
+        self.heads.by_namespace.iter().all(|(id, heads)| self.namespace(*id).is_some() && heads.values().all(is_valid))
     }
 }

@@ -83,6 +83,9 @@ pub struct Directory {
     /// The same for version 13.
     #[serde(skip)]
     pub(super) has_version_13: bool,
+    /// The same for version 14.
+    #[serde(skip)]
+    pub(super) has_version_14: bool,
     /// Empty before state version 9. Snapshots store this field separately.
     #[serde(skip)]
     pub(super) origins: OriginRecords,
@@ -129,6 +132,7 @@ impl Directory {
             has_version_11: false,
             has_version_12: false,
             has_version_13: false,
+            has_version_14: false,
             origins: OriginRecords::default(),
             removals: Removals::default(),
             heads: Heads::default(),
@@ -181,12 +185,16 @@ impl Directory {
             DirectoryCommand::EnableVersion11 => self.enter(StateVersion::V11),
             DirectoryCommand::EnableVersion12 => self.enter(StateVersion::V12),
             DirectoryCommand::EnableVersion13 => self.enter(StateVersion::V13),
+            DirectoryCommand::EnableVersion14 => self.enter(StateVersion::V14),
             DirectoryCommand::IdentifyFolder { name, identity } => {
                 self.identify_folder(name, identity);
                 DirectoryOutcome::Identified
             }
             DirectoryCommand::Namespace(command) => DirectoryOutcome::Namespace(self.apply_namespace(command)),
-            DirectoryCommand::SwapHead(swap) => DirectoryOutcome::Head(self.swap_head(swap)),
+            DirectoryCommand::SwapHead(swap) => DirectoryOutcome::Head(self.swap_head(swap, 0)),
+            DirectoryCommand::SwapHeadInFormat { swap, write_format } => {
+                DirectoryOutcome::Head(self.swap_head(swap, write_format))
+            }
         }
     }
 
@@ -198,6 +206,7 @@ impl Directory {
         self.has_version_11 |= version >= StateVersion::V11;
         self.has_version_12 |= version >= StateVersion::V12;
         self.has_version_13 |= version >= StateVersion::V13;
+        self.has_version_14 |= version >= StateVersion::V14;
         DirectoryOutcome::Enabled
     }
 
@@ -213,6 +222,7 @@ impl Directory {
             StateVersion::V11 => self.has_version_11,
             StateVersion::V12 => self.has_version_12,
             StateVersion::V13 => self.has_version_13,
+            StateVersion::V14 => self.has_version_14,
         }
     }
 

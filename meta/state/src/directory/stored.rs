@@ -2,7 +2,12 @@
 //!
 //! Each state version appends fields (`snapshot.rs`). Indexes are not stored, so decoding rebuilds them.
 
-use super::{Directory, heads::Heads, lifecycle::Removals, objects::OriginRecords};
+use super::{
+    Directory,
+    heads::{Heads, WriteFormats},
+    lifecycle::Removals,
+    objects::OriginRecords,
+};
 use crate::{
     invariant::Violation,
     snapshot::{self, Machine, SnapshotError, StateHash},
@@ -70,6 +75,7 @@ impl snapshot::Stored for Directory {
     type Version11 = ();
     type Version12 = ();
     type Version13 = Heads;
+    type Version14 = WriteFormats;
 
     fn extensions(&self) -> (Option<&()>, Option<&Self::Objects>) {
         let durable = if self.is_objects_enabled() { Some(&()) } else { None };
@@ -118,5 +124,14 @@ impl snapshot::Stored for Directory {
 
     fn extended_13(self, heads: Heads) -> Self {
         Self { heads, has_version_13: true, ..self }
+    }
+
+    fn extension_14(&self) -> Option<WriteFormats> {
+        if self.has_version_14 { Some(self.heads.write_formats()) } else { None }
+    }
+
+    fn extended_14(mut self, formats: WriteFormats) -> Self {
+        self.heads.restore_write_formats(&formats);
+        Self { has_version_14: true, ..self }
     }
 }

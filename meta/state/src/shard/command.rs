@@ -142,6 +142,8 @@ pub enum ShardCommand {
     EnableVersion12,
     /// Raises the shard to state version 13, which includes version 12.
     EnableVersion13,
+    /// Raises the shard to state version 14, which includes version 13.
+    EnableVersion14,
 }
 
 /// The result of a [`ShardCommand`].

@@ -169,6 +169,9 @@ pub struct Shard {
     /// The same for version 13.
     #[serde(skip)]
     pub(super) has_version_13: bool,
+    /// The same for version 14.
+    #[serde(skip)]
+    pub(super) has_version_14: bool,
 }
 
 impl Shard {
@@ -213,6 +216,7 @@ impl Shard {
             has_version_11: false,
             has_version_12: false,
             has_version_13: false,
+            has_version_14: false,
         }
     }
 
@@ -270,6 +274,10 @@ impl Shard {
                 self.enter_version_13();
                 ShardOutcome::Enabled
             }
+            ShardCommand::EnableVersion14 => {
+                self.enter_version_14();
+                ShardOutcome::Enabled
+            }
         }
     }
 
@@ -305,6 +313,12 @@ impl Shard {
         self.has_version_13 = true;
     }
 
+    /// Every command of state version 14 calls this first.
+    pub(super) fn enter_version_14(&mut self) {
+        self.enter_version_13();
+        self.has_version_14 = true;
+    }
+
     /// Whether the shard has entered `version`.
     #[must_use]
     pub const fn has_entered(&self, version: StateVersion) -> bool {
@@ -317,6 +331,7 @@ impl Shard {
             StateVersion::V11 => self.has_version_11,
             StateVersion::V12 => self.has_version_12,
             StateVersion::V13 => self.has_version_13,
+            StateVersion::V14 => self.has_version_14,
         }
     }
 

@@ -84,6 +84,7 @@ impl snapshot::Stored for Shard {
     type Version11 = (objects::StoredKeeps, Vec<Ordinal>);
     type Version12 = (StoredReceipts, Charges);
     type Version13 = ();
+    type Version14 = ();
 
     fn extensions(&self) -> (Option<&Durable>, Option<&Objects>) {
         let durable = if self.durable.enabled { Some(&self.durable) } else { None };
@@ -154,5 +155,13 @@ impl snapshot::Stored for Shard {
 
     fn extended_13(self, (): ()) -> Self {
         Self { has_version_13: true, ..self }
+    }
+
+    fn extension_14(&self) -> Option<()> {
+        self.has_version_14.then_some(())
+    }
+
+    fn extended_14(self, (): ()) -> Self {
+        Self { has_version_14: true, ..self }
     }
 }

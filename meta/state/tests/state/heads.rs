@@ -24,6 +24,36 @@ pub(crate) fn swap(
     outcome.map(|()| bench.directory.head(namespace, name).map_or(0, |head| head.revision))
 }
 
+/// Like [`swap`], for the head `m`.
+pub(crate) fn swap_in_format(
+    bench: &mut Bench,
+    namespace: NamespaceId,
+    expected: u64,
+    write_format: u32,
+) -> Result<u64, HeadRefusal> {
+    let swap = HeadSwap { namespace, name: "m".to_owned(), expected, content: b"new".into() };
+    let outcome = bench.apply(DirectoryCommand::SwapHeadInFormat { swap, write_format });
+    let DirectoryOutcome::Head(outcome) = outcome else { panic!("not a swap") };
+    outcome.map(|()| bench.directory.last_head_revision())
+}
+
+#[test]
+fn no_swap_lowers_a_write_format_but_any_removes_the_head() {
+    let mut bench = Bench::new(1);
+    let models = bench.create(1, "models").unwrap();
+    let other = swap(&mut bench, models, "other", 0, "a").unwrap();
+    let plain = swap(&mut bench, models, "m", 0, "a").unwrap();
+    let raised = swap_in_format(&mut bench, models, plain, 2).unwrap();
+    bench.directory = Directory::decode(&bench.directory.encode()).unwrap();
+    assert_eq!(swap(&mut bench, models, "m", raised, "b"), Err(HeadRefusal::OldClient));
+    assert_eq!(swap_in_format(&mut bench, models, raised, 1), Err(HeadRefusal::OldClient));
+    assert!(swap(&mut bench, models, "other", other, "b").is_ok());
+
+    let again = swap_in_format(&mut bench, models, raised, 2).unwrap();
+    assert_eq!(swap(&mut bench, models, "m", again, ""), Ok(0));
+    assert!(swap(&mut bench, models, "m", 0, "c").is_ok());
+}
+
 #[test]
 fn a_head_changes_only_from_its_present_revision_and_no_revision_returns() {
     let mut bench = Bench::new(1);

@@ -48,7 +48,7 @@ fn the_bytes_of_a_known_state_never_change_within_a_version() {
     // A different hash means that the snapshot format changed, which requires a new state version.
     assert_eq!(hex::encode(bench.shard.hash()), RECORDED);
 }
-const RECORDED: &str = "c6c7e6263ca01f466f9134c835b15295e11b73f60756d9daf4b14fc255711a3b";
+const RECORDED: &str = "bb0d000fa1a91683e021b01110811d4c8add2500f57a0c88419aa26a1bed4242";
 
 #[test]
 fn a_snapshot_round_trips_and_clones_diverge() {

@@ -38,6 +38,9 @@ impl Shard {
             if old.iter().any(|state| state.has_entered(StateVersion::V13)) {
                 shard.enter_version_13();
             }
+            if old.iter().any(|state| state.has_entered(StateVersion::V14)) {
+                shard.enter_version_14();
+            }
         }
         let shard_index = |namespace: NamespaceId, key: &Key| key.shard(namespace, count).0 as usize - 1;
         for from in old {

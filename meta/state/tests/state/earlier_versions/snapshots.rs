@@ -138,6 +138,14 @@ fn the_bytes_of_a_known_state_of_version_12_never_change() {
 }
 
 #[test]
+fn the_bytes_of_a_known_state_of_version_13_never_change() {
+    let mut shard = Shard::new(ShardId(1), Settings::new(GEN, 1));
+    shard.apply(LogTime(0), ShardCommand::EnableVersion13);
+    let bench = populate(Bench::on(shard, 3, Policy { least: 1, ..Policy::new(Class::Cache, 3) }));
+    assert_eq!(hex::encode(bench.shard.hash()), "c6c7e6263ca01f466f9134c835b15295e11b73f60756d9daf4b14fc255711a3b");
+}
+
+#[test]
 fn version_9_has_fixed_bytes_and_keeps_the_earlier_versions_apart() {
     let version = |bytes: &[u8]| u16::from_le_bytes([bytes[4], bytes[5]]);
     let mut bench = oldest(1);
