@@ -11,7 +11,6 @@ use crate::commands::{
     objects::printable,
     values::interrupt::{end, interruption},
 };
-use crc32c::crc32c_append;
 use quarry_client::{
     Namespace,
     weights::{Attempt, Layout, Slice, Tensor, VersionId, VersionInfo, Weights, WeightsError},
@@ -20,6 +19,7 @@ use quarry_tools_common::{
     exit::{Code, Failure},
     machine,
 };
+use ring::digest::{Context, SHA256};
 use std::{path::Path, sync::Arc};
 
 /// An import keeps at most this many bytes of tensors in memory.
@@ -90,11 +90,12 @@ impl Import<'_> {
             Err(_) if current.is_lost => None,
             receipt => receipt?,
         };
-        let mut checksum = 0;
+        let mut hash = Context::new(&SHA256);
         for group in &self.groups {
-            self.read(group, &mut checksum)?;
+            self.read(group, &mut hash)?;
         }
-        let imported = receipt.filter(|receipt| receipt.checksum == checksum).map(|receipt| receipt.version);
+        let sha256 = hash.finish();
+        let imported = receipt.filter(|receipt| receipt.sha256 == sha256.as_ref()).map(|receipt| receipt.version);
         let decision = guard::decide(self.request, current, imported)?;
         if let (Decision::Publish { .. }, Some(tensors)) = (&decision, tensors) {
             guard::check_fit(&tensors, self.layout.tensors())?;
@@ -127,20 +128,20 @@ impl Import<'_> {
     }
 
     async fn write(&self, attempt: Attempt) -> Result<VersionInfo, Failure> {
-        let mut checksum = 0;
+        let mut hash = Context::new(&SHA256);
         for (rank, group) in self.groups.iter().enumerate() {
-            self.weights.write(attempt, &self.layout, rank, &self.read(group, &mut checksum)?).await?;
+            self.weights.write(attempt, &self.layout, rank, &self.read(group, &mut hash)?).await?;
         }
         let version = self.weights.commit(attempt, &self.layout).await?;
-        if let Err(error) = (Receipt { checksum, version: version.id }).write(self.namespace, self.weights.name()).await
-        {
+        let receipt = Receipt { sha256: hash.finish().as_ref().to_vec(), version: version.id };
+        if let Err(error) = receipt.write(self.namespace, self.weights.name()).await {
             tracing::warn!(%error, "import not recorded; a repeat will be refused");
         }
         Ok(version)
     }
 
-    /// Reads and checks the pieces of a group, and adds them to `checksum`.
-    fn read(&self, group: &[Slice], checksum: &mut u32) -> Result<Vec<(Slice, Vec<u8>)>, Failure> {
+    /// Reads and checks the pieces of a group, and adds them to `hash`.
+    fn read(&self, group: &[Slice], hash: &mut Context) -> Result<Vec<(Slice, Vec<u8>)>, Failure> {
         let mut pieces = Vec::new();
         for piece in group {
             let Tensor { name, dtype, shape, .. } = piece.tensor();
@@ -149,8 +150,8 @@ impl Import<'_> {
                 return Err(Failure::error(format!("the tensor {name:?} has NaN or infinity"))
                     .hint("import another checkpoint, or pass --force if the model needs these values"));
             }
-            *checksum = crc32c_append(*checksum, format!("{name} {dtype} {shape:?}").as_bytes());
-            *checksum = crc32c_append(*checksum, &bytes);
+            hash.update(format!("{name:?} {dtype} {shape:?}").as_bytes());
+            hash.update(&bytes);
             pieces.push((piece.clone(), bytes));
         }
         Ok(pieces)

@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 /// Stored as JSON in one value.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Receipt {
-    /// The CRC-32C of the tensors' names, types, shapes and elements.
-    pub(super) checksum: u32,
+    /// Of the tensors' names, types, shapes and elements. An equal one skips an import, so a CRC would not do.
+    pub(super) sha256: Vec<u8>,
     pub(super) version: VersionId,
 }
 
