@@ -8,8 +8,9 @@ import pickle
 from collections.abc import Callable
 from concurrent.futures import Future, wait
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 
@@ -26,14 +27,15 @@ from .tensors import DTYPES
 _STEP_MAX = 2**63 - 1
 
 
-class _Plan(NamedTuple):
+@dataclass
+class _Plan:
     """What the ranks have agreed on. It holds while the `key` of each rank stays the same."""
 
     key: object
     native: _native.Plan
     replicas: Replicas
     offer: Offer
-    published: set[str]
+    published: str | None = None
     """The last version with this plan, which the next one fits without a check."""
 
 
@@ -113,7 +115,7 @@ def _agree_on_plan(ranks: Ranks, sources: Sources, *, is_module: bool) -> _Plan:
     if not tensors:
         raise InvalidArgumentError("the model is empty: a version needs at least one tensor")
     native = _native.Plan(list(descriptions), ranks.rank)
-    return _Plan(_key(ranks, sources), native, Replicas(places), Offer(tensors, is_module), set())
+    return _Plan(_key(ranks, sources), native, Replicas(places), Offer(tensors, is_module))
 
 
 def _send(ranks: Ranks, weights: _native.Weights, plan: _Plan, buffers: list[memoryview], call: Call) -> dict[str, Any]:
@@ -133,14 +135,13 @@ def _send(ranks: Ranks, weights: _native.Weights, plan: _Plan, buffers: list[mem
             with suppress(QuarryError):
                 weights.abort(attempt).wait()
         raise
-    plan.published.clear()
-    plan.published.add(version["id"])
+    plan.published = version["id"]
     return version
 
 
 def _check_fit(weights: _native.Weights, plan: _Plan) -> None:
     versions = weights.versions().wait()
-    if not versions or (current := versions[-1]["id"]) in plan.published:
+    if not versions or (current := versions[-1]["id"]) == plan.published:
         return
     try:
         hold = weights.open(current).wait()

@@ -84,7 +84,9 @@ def _key(stored: Stored) -> object:
 def _stored_types(contents: Contents, dtype: Any) -> Iterator[tuple[str, Any]]:
     """Each weight's name with `dtype`, or with `None` if it keeps its type."""
     kept = [_NEVER_CAST]
-    if dtype is not None and contents.transformers_model is not None and dtype.itemsize < torch.float32.itemsize:
+    types = {it.tensor.dtype for weight in contents.weights if _is_wide(weight) for it in weight.slices}
+    narrows = dtype is not None and dtype.itemsize < torch.float32.itemsize and bool(types - {dtype})
+    if narrows and contents.transformers_model is not None:
         kept.append(kept_in_float32(contents.transformers_model, dtype))
     for weight in contents.weights:
         yield weight.name, dtype if _is_wide(weight) and not any(it.search(weight.name) for it in kept) else None

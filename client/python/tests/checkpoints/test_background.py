@@ -12,7 +12,6 @@ import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 
-import limited
 from quarry_store import Client, ConflictError, DeadlineError, LocalCluster, Run, Slice, Weights, connect_async
 from quarry_store._weights import publisher, reader
 from quarry_store.dcp import QuarryWriter
@@ -21,16 +20,6 @@ from states import check_latest, state
 from support import MIB, run_python
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
-
-
-@pytest.fixture
-def models(client: Client) -> str:
-    return client.create_namespace(limited.fresh_name(), memory=True, quota_bytes=64 * MIB).name
-
-
-@pytest.fixture
-def policy(client: Client, models: str) -> Weights:
-    return client.weights(models, "policy")
 
 
 @pytest.fixture

@@ -63,16 +63,6 @@ def quarry(cluster: LocalCluster, *arguments: object) -> subprocess.CompletedPro
 
 
 @pytest.fixture
-def models(client: Client) -> str:
-    return client.create_namespace(limited.fresh_name(), memory=True, quota_bytes=64 * MIB).name
-
-
-@pytest.fixture
-def policy(client: Client, models: str) -> Weights:
-    return client.weights(models, "policy")
-
-
-@pytest.fixture
 def ranks() -> Iterator[Group]:
     with Group(2) as group:
         yield group

@@ -2,34 +2,23 @@
 
 import logging
 import math
-import time
 from collections.abc import Iterator
-from logging.handlers import BufferingHandler
+from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
 import pytest
 import torch
 import torch.distributed as dist
+from transformers import PreTrainedConfig, PreTrainedModel
 
-import limited
 from quarry_store import Client, InvalidArgumentError, LocalCluster, Slice, Weights
 from quarry_store._core import ranks as collectives
 from quarry_store._weights.survey import Survey
 from ranks import Group
-from support import MIB
+from support import eventually
 
 FP8 = torch.float8_e4m3fn
-
-
-@pytest.fixture
-def models(client: Client) -> str:
-    return client.create_namespace(limited.fresh_name(), memory=True, quota_bytes=64 * MIB).name
-
-
-@pytest.fixture
-def policy(client: Client, models: str) -> Weights:
-    return client.weights(models, "policy")
 
 
 @pytest.fixture(scope="module")
@@ -96,17 +85,31 @@ def test_ranks_that_disagree_are_all_refused(ranks: Group, client: Client, model
     ranks.run(disagree, policy, client.weights(models, "other"))
 
 
-def arrive(policy: Weights) -> list[str]:
-    log = BufferingHandler(100)
-    logging.getLogger("quarry_store").addHandler(log)
-    time.sleep(dist.get_rank())
+def arrive(policy: Weights, log: Path) -> None:
+    if dist.get_rank() == 0:
+        logging.getLogger("quarry_store").addHandler(logging.FileHandler(log))
+    else:
+        eventually(lambda: "for the other ranks to publish step 3" in log.read_text())
     with patch.object(collectives, "_SILENT_SECONDS", 0.05):
         policy.publish({"w": torch.ones(1)}, step=3)
-    return [it.getMessage() for it in log.buffer]
 
 
-def test_a_rank_that_waits_for_others_says_so(ranks: Group, policy: Weights) -> None:
-    assert any("for the other ranks to publish step 3" in it for it in ranks.run(arrive, policy)[0])
+def test_a_rank_that_waits_for_others_says_so(ranks: Group, policy: Weights, tmp_path: Path) -> None:
+    (log := tmp_path / "log").touch()
+    ranks.run(arrive, policy, log)
+    assert [it.step for it in policy.versions()] == [3]
+
+
+def test_dtype_is_refused_if_nothing_shows_what_must_stay_in_float32(policy: Weights) -> None:
+    class Custom(PreTrainedModel):
+        def __init__(self, config: PreTrainedConfig, width: int) -> None:
+            super().__init__(config)
+            self.layer = torch.nn.Linear(width, width)
+
+    model = Custom(PreTrainedConfig(), 4)
+    with pytest.raises(InvalidArgumentError, match="cannot be built from its configuration alone"):
+        policy.publish(model, step=0, dtype=torch.bfloat16)
+    assert policy.publish(model.bfloat16(), step=0, dtype=torch.bfloat16).size == 40
 
 
 @pytest.mark.parametrize("dtype", [torch.bool, FP8, torch.bfloat16, torch.float64], ids=str)
