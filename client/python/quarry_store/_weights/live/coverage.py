@@ -26,7 +26,6 @@ _PARTS_WITHOUT_PADDING_MAX = 4
 # Quantization adds further parameters, which a checkpoint need not have.
 _WEIGHT = re.compile(r"^bias$|(^|_)(q?weight|weight_packed)$")
 _SCALE = re.compile(r"(^|_)(weight_scale(_inv)?|scales)$")
-_ZERO_POINTS = ("qzeros", "weight_zero_point")
 _SINGLE_EXPERT = re.compile(r"experts\.\d+\.")
 _KEYS_OR_VALUES = ("k_proj", "v_proj", "k_norm", "v_norm")
 
@@ -144,7 +143,8 @@ def _is_required(model: Any, name: str, kinds: set[str], computes_scales: Callab
         return size > 1 or "scale" not in kind
     if _SCALE.search(kind):
         return not computes_scales(module)
-    return bool(_WEIGHT.search(kind)) or (kind in _ZERO_POINTS and kind in kinds)
+    # A version that has zero points or the scales of inputs for some layers needs them for all.
+    return bool(_WEIGHT.search(kind)) or kind in kinds
 
 
 def _shares_kv(model: Any, path: str) -> bool:

@@ -79,6 +79,11 @@ def _follow_while_serving(source: Source, manager: Any) -> None:
 
     if get_serving().tokenizer_worker_num > 1 or get_parallel().pp_size > 1:
         raise ConfigurationError("with QUARRY_WEIGHTS, SGLang needs one tokenizer worker and one pipeline stage")
+    if get_exec().features.enable_memory_saver and not get_exec().features.enable_weights_cpu_backup:
+        raise ConfigurationError(
+            "with QUARRY_WEIGHTS, released weights must come back as they were: add --enable-weights-cpu-backup, "
+            "or remove --enable-memory-saver"
+        )
     if get_exec().moe.enable_eplb or get_exec().moe.elastic_ep_backend:
         raise ConfigurationError(
             "with QUARRY_WEIGHTS, experts must stay in their places: remove --enable-eplb and --elastic-ep-backend"
