@@ -72,7 +72,7 @@ impl Rules {
             return state.publish(|_| false);
         }
         state.promised = state.promised.max(serving.filter(|it| state.kept[*it]));
-        let earlier = state.recorded.filter(|_| self != Self::HeadHasNoRecord);
+        let earlier = if self == Self::HeadHasNoRecord { None } else { state.recorded };
         let recorded = earlier.max(reports.version.filter(|it| state.kept[*it]));
         state.recorded = recorded;
         let unsure = if self == Self::TrustsANewLeader { 0 } else { reports.inherited };
