@@ -225,7 +225,7 @@ async fn a_wait_may_be_endless_but_ends_at_a_refusal_and_names_silent_servers() 
     assert_eq!(late, format!("only 1 of 2 servers served version {first} in time: \"leaving\" has stopped reporting"));
 
     let second = publish(&weights, &ranks).await.info().id;
-    staying.set(Some(first), &format!("version {second} is refused: it lacks a layer"));
+    staying.refuse(Some(first), second, "it lacks a layer");
     let refused = timeout(TIMEOUT, weights.wait_until_served(None, 1, Duration::MAX)).await.unwrap().unwrap_err();
     assert!(matches!(refused, WeightsError::Refused { .. }) && refused.to_string().contains("a layer"), "{refused}");
 }

@@ -172,9 +172,13 @@ pub(crate) struct Reporter(ProcessLocal<Mutex<Option<weights::Reporter>>>);
 
 #[pymethods]
 impl Reporter {
-    fn set(&self, version: Option<&str>, error: &str) -> PyResult<()> {
+    fn set(&self, version: Option<&str>, error: &str, refused: Option<&str>) -> PyResult<()> {
         if let Some(reporter) = &*self.0.get()?.lock() {
-            reporter.set(version.map(id).transpose()?, error);
+            let version = version.map(id).transpose()?;
+            match refused {
+                Some(refused) => reporter.refuse(version, id(refused)?, error),
+                None => reporter.set(version, error),
+            }
         }
         Ok(())
     }

@@ -17,25 +17,23 @@ pub struct ServerInfo {
     pub version: Option<VersionId>,
     /// Why it could not switch to a newer version. Empty if it has not failed.
     pub error: String,
+    /// The random number of a version that it will never take, or 0.
+    refused: u64,
 }
 
 impl ServerInfo {
     /// The servers among `readers`, which are sorted by name. A restarted server has a second entry until the old one
     /// expires, so only the first of each name counts.
     pub(super) fn list(readers: Vec<v1::HeadReader>) -> Vec<Self> {
-        let describe = |v1::HeadReader { version: random, server: name, step, error }| Self {
+        let describe = |v1::HeadReader { version: random, server: name, step, error, refused }| Self {
             name,
             version: (random != 0).then_some(VersionId { step, random }),
             error,
+            refused,
         };
         let mut servers = Vec::from_iter(readers.into_iter().filter(|it| !it.server.is_empty()).map(describe));
         servers.dedup_by(|one, other| one.name == other.name);
         servers
-    }
-
-    /// Whether it reports that it will never take `version`. See [`Reporter::set`](super::Reporter::set).
-    fn refuses(&self, version: VersionId) -> bool {
-        self.error.starts_with(&format!("version {version} is refused: "))
     }
 
     fn describe(&self) -> String {
@@ -69,7 +67,7 @@ impl<'a> Tally<'a> {
         known: &'a BTreeSet<String>,
     ) -> Self {
         let lacks = |server: &&ServerInfo| !server.version.is_some_and(|id| head.is_at_least(id, version));
-        let refuses = |server: &&ServerInfo| head.current().is_some_and(|current| server.refuses(current.id));
+        let refuses = |server: &&ServerInfo| head.current().is_some_and(|current| server.refused == current.id.random);
         let (refusing, behind): (Vec<_>, Vec<_>) = servers.iter().filter(lacks).partition(refuses);
         let silent = known.iter().filter(|name| servers.binary_search_by(|it| it.name.cmp(name)).is_err()).collect();
         Self { wanted, serving: servers.len() - refusing.len() - behind.len(), refusing, behind, silent }
@@ -112,11 +110,13 @@ mod tests {
     use crate::weights::head::tests::{published, version};
 
     fn reader(name: &str, step: u64, error: &str) -> v1::HeadReader {
-        v1::HeadReader { server: name.to_owned(), version: version(step).id.random, step, error: error.to_owned() }
+        let (server, error) = (name.to_owned(), error.to_owned());
+        v1::HeadReader { server, version: version(step).id.random, step, error, refused: 0 }
     }
 
-    fn refusal(step: u64) -> String {
-        format!("version {} is refused: no fit", version(step).id)
+    /// A server of step 1.
+    fn refusing(name: &str, step: u64) -> v1::HeadReader {
+        v1::HeadReader { refused: version(step).id.random, ..reader(name, 1, "no fit") }
     }
 
     /// For a wait for step 2, which is the current one: whether it is reached, and whether it is out of reach.
@@ -134,9 +134,9 @@ mod tests {
 
     #[test]
     fn only_refusals_of_the_current_version_that_leave_too_few_servers_end_a_wait() {
-        let readers = [reader("a", 1, &refusal(2)), reader("b", 1, "")];
+        let readers = [refusing("a", 2), reader("b", 1, "")];
         assert_eq!([1, 2, 3].map(|wanted| judge(wanted, &readers).1), [false, true, true]);
-        assert_eq!(judge(2, &[reader("a", 1, &refusal(3)), reader("b", 1, "the cluster is down")]), (false, false));
+        assert_eq!(judge(2, &[refusing("a", 3), reader("b", 1, "the cluster is down")]), (false, false));
         assert_eq!(judge(1, &[]), (false, false));
     }
 

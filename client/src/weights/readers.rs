@@ -78,13 +78,21 @@ impl Reporter {
     }
 
     /// Reports in the background which version the server serves, and why it lacks a newer one. A long `error` is cut.
-    ///
-    /// If the server will never take a version, begin the error with `version ID is refused: `. A
-    /// [wait](super::Weights::wait_until_served) that needs this server then fails at once.
     pub fn set(&self, version: Option<VersionId>, error: &str) {
+        self.report(version, error, 0);
+    }
+
+    /// Like [`set`](Self::set), if the server will never take the version `refused`. A
+    /// [wait](super::Weights::wait_until_served) that needs this server then fails at once.
+    pub fn refuse(&self, version: Option<VersionId>, refused: VersionId, error: &str) {
+        self.report(version, error, refused.random);
+    }
+
+    fn report(&self, version: Option<VersionId>, error: &str, refused: u64) {
         self.0.0.send_modify(|reader| {
             (reader.step, reader.version) = version.map_or((0, 0), |id| (id.step, id.random));
             error[..error.floor_char_boundary(READER_ERROR_BYTES_MAX)].clone_into(&mut reader.error);
+            reader.refused = refused;
         });
     }
 }

@@ -114,9 +114,12 @@ class Reporter:
     def __init__(self, native: _native.Reporter) -> None:
         self._native = native
 
-    def set(self, version: Version | str | None, *, error: str = "") -> None:
-        """Says which version the server serves, and why it lacks a newer one. It does not wait for the cluster."""
-        self._native.set(_id(version), error)
+    def set(self, version: Version | str | None, *, error: str = "", refused: Version | str | None = None) -> None:
+        """Says which version the server serves, and why it lacks a newer one. It does not wait for the cluster.
+
+        `refused` is a version that it will never take. A `wait_until_served` that needs this server then fails at once.
+        """
+        self._native.set(_id(version), error, _id(refused))
 
     def close(self) -> None:
         """Takes the server off the list."""

@@ -9,6 +9,7 @@ import uuid
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -98,14 +99,14 @@ def test_a_server_has_one_whole_version_at_a_time_while_nodes_are_killed() -> No
             engine.during_pause = usual
 
             policy.publish(state(UNLOADABLE), step=2)
-            eventually(lambda: [it for it in policy.servers() if it.version and "do not fit" in it.error])
+            eventually(lambda: [it for it in policy.servers() if it.version and "is refused" in it.error])
 
             # The first meta node usually leads the directory.
             for victim in nodes(cluster, "meta")[0], nodes(cluster, "data")[0]:
                 os.kill(victim, signal.SIGKILL)
             for step in range(3, 6):
                 publish(policy, step)
-            assert engine.answers == [{0}, {1}, {1}, {3}, {4}, {5}]
+            assert engine.answers == [{0}, {1}, {1}, {1}, {3}, {4}, {5}]
 
             kept = state(-1)
             held.read_into(kept)
@@ -155,6 +156,8 @@ def test_a_refusal_is_final_and_ends_with_its_rollback(
     with serving(cluster, models) as engine:
         bad = policy.publish(state(UNLOADABLE), step=1)
         reports(policy, good, lambda it: it.startswith(f"version {bad.id} is refused: it does not load"))
+        with pytest.raises(quarry_store.RefusedError, match="these weights do not fit"):
+            policy.wait_until_served(servers=1)
         policy.activate(good)
         reports(policy, good, lambda it: not it)
 
@@ -166,7 +169,26 @@ def test_a_refusal_is_final_and_ends_with_its_rollback(
         reports(policy, good, lambda it: not it)
         policy.activate(unfit)
         reports(policy, good, lambda it: unfit.id in it)
-        assert engine.tried == [good.id, bad.id, good.id]
+        assert engine.tried == [good.id, bad.id, good.id, bad.id, good.id]
+
+
+def test_a_server_outlasts_copies_that_fail_for_a_while(
+    cluster: LocalCluster, client: quarry_store.Client, models: str
+) -> None:
+    policy = client.weights(models, "policy")
+    policy.publish(state(0), step=0)
+    with serving(cluster, models) as engine:
+        usual = engine.during_pause
+        engine.during_pause = Mock(side_effect=[MemoryError(), *(usual() for _ in range(2))])
+        publish(policy, 1)
+        assert engine.answers == [{0}, {0}, {1}]
+
+        engine.during_pause = Mock(side_effect=MemoryError())
+        last = policy.publish(state(2), step=2)
+        eventually(lambda: engine.tried.count(last.id) > 2)
+        engine.during_pause = usual
+        eventually(lambda: len(engine.answers) > 3)
+        assert engine.answers[3] in ({1}, {2})
 
 
 def test_a_sleeping_server_is_left_alone_and_after_a_failed_copy_takes_any_kept_version(

@@ -20,7 +20,6 @@ class UnfitError(ValueError):
 
 
 def refusal(version: str, cause: object) -> str:
-    """`wait_until_served` knows a refusal that cannot change by this beginning. No other error may have it."""
     return f"version {version} is refused: {cause}"
 
 

@@ -1,7 +1,8 @@
 """Moves one server to each new version: all ranks stage it, and only then the server pauses and copies.
 
 A server that cannot stage a version keeps serving its own, and tries again, unless the version does not fit. One whose
-copy fails has no usable weights. It stays paused until it has loaded another kept version.
+copy fails has no usable weights. It stays paused until it has loaded another kept version. The cause may pass, so it
+refuses the version only after a second failure.
 """
 
 import asyncio
@@ -9,7 +10,8 @@ import socket
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Protocol
+from enum import Enum, auto
+from typing import NamedTuple, Protocol
 
 from ..._core.calls import in_thread, run
 from ...errors import ConfigurationError, DeadlineError
@@ -21,6 +23,8 @@ _POLL_SECONDS_MIN, _POLL_SECONDS_MAX = 0.01, 0.25
 _RETRY_SECONDS_MIN, _RETRY_SECONDS_MAX = 0.5, 10.0
 _WATCH_SECONDS = 30.0
 _NAME_BYTES_MAX = 100
+# A model keeps fewer versions than this, and no other can become current again.
+_SETBACKS_MAX = 32
 
 
 class Engine(Protocol):
@@ -42,6 +46,19 @@ class Engine(Protocol):
         """Ends the pause, but not that of a user."""
 
 
+class _Kind(Enum):
+    FAILED_ONCE = auto()
+    FAILED_AGAIN = auto()
+    UNFIT = auto()
+
+
+class _Setback(NamedTuple):
+    """Why a version is not in the model: its copy has failed, or it does not fit."""
+
+    kind: _Kind
+    error: str
+
+
 @dataclass
 class _State:
     loaded: str | None
@@ -52,16 +69,35 @@ class _State:
     """The model's current version, as last seen."""
     failure: str = ""
     """Why the last try for the current version has failed."""
-    refusals: dict[str, str] = field(default_factory=dict)
-    """The versions that do not fit or whose copy has failed. They are not tried again."""
+    setbacks: dict[str, _Setback] = field(default_factory=dict)
+    """By version, the latest last."""
 
     @property
     def served(self) -> str | None:
         return None if self.is_paused else self.loaded
 
     @property
+    def refused(self) -> str | None:
+        """The current version, if a server that has weights does not try it again."""
+        setback = self.setbacks.get(self.current or "")
+        return self.current if setback and setback.kind is not _Kind.FAILED_ONCE else None
+
+    @property
     def error(self) -> str:
-        return self.refusals.get(self.current or "", self.failure)
+        setback = self.setbacks.get(self.current or "")
+        return setback.error if setback else self.failure
+
+    def record(self, version: str, cause: object, *, is_unfit: bool) -> str:
+        """Returns the error for the log."""
+        has_failed = self.setbacks.pop(version, None) is not None
+        if is_unfit:
+            setback = _Setback(_Kind.UNFIT, refusal(version, cause))
+        elif has_failed:
+            setback = _Setback(_Kind.FAILED_AGAIN, refusal(version, f"it does not load: {cause}"))
+        else:
+            setback = _Setback(_Kind.FAILED_ONCE, f"version {version} has failed to load, and is tried again: {cause}")
+        self.setbacks = dict([*self.setbacks.items(), (version, setback)][-_SETBACKS_MAX:])
+        return setback.error
 
     def see(self, current: str) -> None:
         if current != self.current or current == self.served:
@@ -70,14 +106,16 @@ class _State:
     def serve(self, version: str) -> None:
         if version == self.current:
             self.failure = ""
-            if version != self.loaded:
-                self.refusals.clear()
+        self.setbacks.pop(version, None)
         self.loaded, self.is_paused = version, False
 
     def ways_back(self, kept: Sequence[str]) -> list[str]:
-        """The versions for a server without weights to try: the current one, its own, and then the newest first."""
-        usable = [it for it in reversed(kept) if it not in self.refusals]
-        return sorted(usable, key=lambda it: (it != self.current, it != self.loaded))
+        """The versions for a server without weights to try. It has nothing to lose, so failed ones follow the others.
+
+        Within each group, the current one comes first, then its own, and then the newest.
+        """
+        fitting = [it for it in reversed(kept) if it not in self.setbacks or self.setbacks[it].kind is not _Kind.UNFIT]
+        return sorted(fitting, key=lambda it: (it in self.setbacks, it != self.current, it != self.loaded))
 
 
 class Follower:
@@ -95,7 +133,7 @@ class Follower:
         self._report()
         deadline = time.monotonic() + timeout
         while self._state.served is None:
-            if self._state.refusals:
+            if self._state.refused:
                 raise ConfigurationError(self._state.error)
             if time.monotonic() > deadline:
                 cause = self._state.error or "publish or import one"
@@ -129,7 +167,7 @@ class Follower:
         self._report()
         if state.is_paused:
             await self._recover()
-        elif current == state.served or current in state.refusals:
+        elif current in (state.served, state.refused):
             await self._watch(current, _WATCH_SECONDS)
         else:
             await self._switch(current)
@@ -150,7 +188,7 @@ class Follower:
         try:
             await self._stage(version)
         except UnfitError as error:
-            self._refuse(version, str(error))
+            self._warn(self._state.record(version, error, is_unfit=True))
             return
 
         began = time.monotonic()
@@ -162,7 +200,7 @@ class Follower:
         try:
             await self._engine.apply(version)
         except Exception as error:
-            self._refuse(version, f"it does not load: {error}")
+            self._warn(self._state.record(version, error, is_unfit=False))
             return
         await self._engine.resume()
 
@@ -181,17 +219,13 @@ class Follower:
                 await self._engine.resume()
         return self._state.is_paused
 
-    def _refuse(self, version: str, cause: str) -> None:
-        self._state.refusals[version] = refusal(version, cause)
-        self._warn(self._state.refusals[version])
-
     def _warn(self, error: str) -> None:
         served = self._state.served
         logger.warning("Quarry: this server %s: %s", f"keeps version {served}" if served else "has no weights", error)
         self._report()
 
     def _report(self) -> None:
-        self._reporter.set(self._state.served, error=self._state.error)
+        self._reporter.set(self._state.served, error=self._state.error, refused=self._state.refused)
 
     async def _wait_for_change(self, seconds: float) -> None:
         """Waits before another try, unless the model gets a new version."""
