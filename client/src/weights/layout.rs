@@ -182,7 +182,8 @@ fn holders(ranks: &[Vec<Slice>]) -> Result<Vec<(&Tensor, Holders<'_>)>, WeightsE
             if *known != tensor {
                 let Tensor { name, dtype, shape } = tensor;
                 let other = format!("{} {:?} on an earlier one", known.dtype, known.shape);
-                let why = format!("the tensor {name:?} is {dtype} {shape:?} on rank {rank}, but {other}");
+                let remedy = "describe a rank's part as a slice of the whole tensor";
+                let why = format!("the tensor {name:?} is {dtype} {shape:?} on rank {rank}, but {other}: {remedy}");
                 return Err(WeightsError::invalid(why));
             }
             if slice.bytes()? > 0 {

@@ -32,7 +32,10 @@ def check_magnitude(weight: Weight, magnitude: float, stored: Any) -> None:
         return
     if not math.isfinite(magnitude):
         found = "NaN" if math.isnan(magnitude) else "an infinity"
-        raise InvalidArgumentError(f"{weight.name!r} is not finite: it has {found}, as after a diverged step. {_FORCE}")
+        raise InvalidArgumentError(
+            f"{weight.name!r} is not finite: it has {found}, as after a diverged step. The servers keep their version, "
+            "so resume the training from a checkpoint. With force=True, they would take this one in its place"
+        )
     if magnitude > torch.finfo(stored).max:
         raise InvalidArgumentError(
             f"{weight.name!r} has the magnitude {magnitude:g}, which is not finite in {stored}: "
@@ -46,13 +49,22 @@ def check_not_empty(offer: Offer) -> None:
 
 
 def check_successor(offer: Offer, version: str, current: dict[str, TensorInfo]) -> None:
-    """Raises if the servers of the current version could not take the offer."""
+    """Raises if servers that have started with the tensors `current` of `version` could not take the offer."""
     try:
         check_fit(_servers_config(offer, current), current, offer.tensors)
     except ValueError as error:
+        remedy = _remedy(offer, current)
         raise InvalidArgumentError(
-            f"the servers of version {version} could not take this model: {error}. {_FORCE}, and restart them"
+            f"servers of version {version} could not take this model: {error}. {remedy}"
         ) from None
+
+
+def _remedy(offer: Offer, current: dict[str, TensorInfo]) -> str:
+    if not offer.has_ties_removed and current.keys().isdisjoint(offer.tensors):
+        return "If this is the state dict of a wrapper, such as PEFT's, pass the module. For another model, force=True"
+    if _has_head(offer.tensors) and not _has_head(current) and len(offer.tensors) == len(current) + 1:
+        return "Tie the head, or pass force=True and restart them with tie_word_embeddings false in config.json"
+    return f"{_FORCE}, and restart them"
 
 
 def _servers_config(offer: Offer, current: dict[str, TensorInfo]) -> Any:

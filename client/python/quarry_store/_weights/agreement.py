@@ -66,8 +66,8 @@ class Replicas:
                 if checksum != expected:
                     raise InvalidArgumentError(
                         f"ranks {other} and {rank} both have {self._places[number].name!r}, but its elements differ: "
-                        "give the layers of a pipeline their numbers in the whole model, describe a part of a tensor "
-                        "with Slice, and synchronize a tensor that should be equal"
+                        "synchronize it if it should be equal. Otherwise give the layers of a pipeline their numbers "
+                        "in the whole model, or describe a part of a tensor with Slice"
                     )
 
 

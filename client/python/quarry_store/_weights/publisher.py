@@ -140,11 +140,23 @@ def _send(ranks: Ranks, weights: _native.Weights, plan: _Plan, buffers: list[mem
 
 
 def _check_fit(weights: _native.Weights, plan: _Plan) -> None:
-    versions = weights.versions().wait()
-    if not versions or (current := versions[-1]["id"]) == plan.published:
+    kept = [it["id"] for it in weights.versions().wait()]
+    if not kept or kept[-1] == plan.published:
         return
     try:
-        hold = weights.open(current).wait()
+        _check_fit_with(weights, plan, kept[-1])
+    except InvalidArgumentError:
+        # The current version may be an accident that no server has taken.
+        served = {version for _, version, _ in weights.servers().wait()}
+        newest = next((it for it in reversed(kept) if it in served), kept[-1])
+        if newest == kept[-1]:
+            raise
+        _check_fit_with(weights, plan, newest)
+
+
+def _check_fit_with(weights: _native.Weights, plan: _Plan, version: str) -> None:
+    try:
+        hold = weights.open(version).wait()
     except (LostError, VersionNotFoundError):
         # A new publish is the remedy for a lost version.
         return
@@ -152,4 +164,4 @@ def _check_fit(weights: _native.Weights, plan: _Plan) -> None:
         tensors = {name: TensorInfo(DTYPES[dtype], tuple(shape)) for name, dtype, shape in hold.tensors()}
     finally:
         hold.release()
-    check_successor(plan.offer, current, tensors)
+    check_successor(plan.offer, version, tensors)

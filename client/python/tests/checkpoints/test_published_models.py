@@ -100,6 +100,17 @@ def test_a_rank_that_waits_for_others_says_so(ranks: Group, policy: Weights, tmp
     assert [it.step for it in policy.versions()] == [3]
 
 
+def test_a_model_that_fits_the_servers_follows_an_accident_without_force(policy: Weights) -> None:
+    served = policy.publish({"w": torch.ones(2)}, step=0)
+    policy.publish({"w": torch.ones(3)}, step=1, force=True)
+    with policy.report("server") as reporter:
+        reporter.set(served)
+        eventually(lambda: policy.servers()[0].version)
+        with pytest.raises(InvalidArgumentError, match=f"servers of version {served.id} could not"):
+            policy.publish({"w": torch.ones(4)}, step=2)
+        assert policy.publish({"w": torch.ones(2)}, step=2).step == 2
+
+
 def test_dtype_is_refused_if_nothing_shows_what_must_stay_in_float32(policy: Weights) -> None:
     class Custom(PreTrainedModel):
         def __init__(self, config: PreTrainedConfig, width: int) -> None:
@@ -133,7 +144,7 @@ def test_a_checksum_depends_on_the_elements_and_their_order_but_not_on_their_mem
         ({"w": torch.tensor([1, -1e5])}, torch.float16, "100000, which is not finite in torch.float16"),
         ({"w": torch.empty(0)}, None, "the model is empty"),
         ({"w": torch.ones(3)}, None, r"could not take this model: .*w is \(3,\)"),
-        ({"module.w": torch.ones(2)}, None, "could not take this model"),
+        ({"module.w": torch.ones(2)}, None, "could not take this model: .*pass the module"),
         ({"w": torch.ones(2).to(FP8)}, None, "quantization differs"),
     ],
 )

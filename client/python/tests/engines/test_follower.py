@@ -163,7 +163,7 @@ def test_a_refusal_is_final_and_ends_with_its_rollback(
 
         engine.stages[1].first = {}
         unfit = policy.publish(state(2), step=2)
-        reports(policy, good, lambda it: it.startswith(f"version {unfit.id} is refused: 4 tensors do not fit"))
+        reports(policy, good, lambda it: it.startswith(f"version {unfit.id} is refused: ") and "that differ: 4" in it)
         engine.stages[1].first = None
         policy.activate(good)
         reports(policy, good, lambda it: not it)
@@ -237,7 +237,7 @@ def test_a_tied_model_takes_a_head_only_as_a_copy_of_its_embedding(client: quarr
     tensors["lm_head.weight"][-1, -1] += 1
     with policy.open(policy.publish(tensors, step=1)) as held:
         without_head(held, 0, 2)
-        with pytest.raises(ValueError, match=r"lm_head\.weight differs from the embedding"):
+        with pytest.raises(ValueError, match=r"lm_head\.weight differs from the tied embedding"):
             without_head(held, 1, 2)
 
 
@@ -250,10 +250,10 @@ def test_only_a_version_with_the_served_names_and_shapes_fits() -> None:
     files = tensors(*used, "lm_head.weight", "model.layers.2.w", "mtp.fc.weight", "model.layers.0.rotary_emb.inv_freq")
     check_fit(tied, files, tensors(*used, dtype=torch.bfloat16))
     for config, offered, cause in [
-        (untied, tensors(*used), "lm_head.weight is absent, not (4,)"),
-        (tied, tensors(used[0]), "model.layers.1.w is absent, not (4,)"),
-        (tied, tensors(*used, "value_head.weight"), "value_head.weight is (4,), not absent"),
-        (tied, tensors(*used, rows=8), "model.layers.1.w is (8,), not (4,)"),
+        (untied, tensors(*used), "lm_head.weight is absent, but (4,)"),
+        (tied, tensors(used[0]), "model.layers.1.w is absent, but (4,)"),
+        (tied, tensors(*used, "value_head.weight"), "value_head.weight is (4,), but absent in the served model"),
+        (tied, tensors(*used, rows=8), "model.layers.1.w is (8,), but (4,)"),
     ]:
         with pytest.raises(ValueError, match=re.escape(cause)):
             check_fit(config, files, offered)

@@ -264,4 +264,6 @@ def test_sglang_follows_and_keeps_its_kv_under_the_version(tmp_path: Path, monke
             server.post("/resume_memory_occupation")
             rig.policy.wait_until_served(servers=1)
             assert loaded_tokens(tmp_path / "base") > 0
-            assert "summed the model's tensors" not in server.log.read_text()
+            # Only resumed memory may have other weights than its version's.
+            causes = re.findall("summed the model's tensors (.*), in", server.log.read_text())
+            assert set(causes) <= {"after its memory was resumed"}

@@ -28,8 +28,10 @@ def check_fit(config: Any, loaded: dict[str, TensorInfo], offered: dict[str, Ten
     shapes = [{name: info.shape for name, info in it.items() if _is_used(config, name)} for it in (loaded, offered)]
     differing = sorted(name for name in {*shapes[0], *shapes[1]} if shapes[0].get(name) != shapes[1].get(name))
     if differing:
-        old, new = (it.get(differing[0], "absent") for it in shapes)
-        raise UnfitError(f"{len(differing)} tensors do not fit the served ones: {differing[0]} is {new}, not {old}")
+        # A tensor that both have says most about the cause.
+        name = min(differing, key=lambda name: any(name not in it for it in shapes))
+        old, new = (it.get(name, "absent") for it in shapes)
+        raise UnfitError(f"{name} is {new}, but {old} in the served model (tensors that differ: {len(differing)})")
     for name in shapes[0]:
         had, has = loaded[name], offered[name]
         if has.dtype != had.dtype and not (_is_plain(has) and _is_plain(had)):

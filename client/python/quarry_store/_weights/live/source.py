@@ -111,5 +111,6 @@ class Source:
             if time.monotonic() >= deadline:
                 found = f"has lost its version {lost}" if lost else "has no version"
                 raise DeadlineError(f"{self.url} {found}: publish or import one") from error
-            logger.info("Quarry waits for a version of %s, and the server starts once it has one (%s)", self.url, error)
+            logger.info("Quarry waits for a version of %s, and the server starts once it has one.", self.url)
+            logger.debug("Quarry: %s", error)
             return None

@@ -33,8 +33,8 @@ def without_head(version: HeldVersion, rank: int, ranks: int) -> dict[str, Tenso
         alike = [it for it in embeddings if tensors[it].shape == shape]
         if not any(_are_equal(version, head, it, range(rank, _PIECES, ranks)) for it in alike):
             raise UnfitError(
-                f"{head} differs from the embedding, to which this server ties it. Tie them in the trainer, "
-                "or restart the server with tie_word_embeddings set to false in its config.json"
+                f"{head} differs from the tied embedding. Tie them in the trainer, "
+                "or restart with tie_word_embeddings false in config.json"
             )
     return tensors
 

@@ -5,6 +5,7 @@ from whole tensors, because its post-processing needs real values, and gets its 
 """
 
 import copy
+import textwrap
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -15,11 +16,11 @@ import torch
 
 from ..._core import device
 from ..._engines.releases import Engine
-from ...errors import ConfigurationError, VersionNotFoundError
+from ...errors import ConfigurationError, QuarryError, VersionNotFoundError
 from ..handle import HeldVersion
 from ..slices import Slice, TensorInfo
 from .coverage import Coverage
-from .fit import check_scales
+from .fit import UnfitError, check_scales
 from .source import logger
 from .stage import Box, Progress, Stage, stream, whole
 from .vllm_settings import Settings
@@ -158,7 +159,14 @@ class Rank:
         if self._config.quantization is not None:
             check_scales(self._config.hf_config, tensors)
         with Coverage(model, self._parameters, tensors, _quantizes_online) as coverage:
-            yield reported
+            try:
+                yield reported
+            except (KeyError, ValueError) as error:
+                if isinstance(error, QuarryError):
+                    raise
+                # vLLM's message lists all parameters of the model.
+                cause = textwrap.shorten(str(error), 200)
+                raise UnfitError(f"{cause} Publish the whole model, with the names of its checkpoint") from error
             coverage.check(reported, _replay)
         self._first = tensors
 

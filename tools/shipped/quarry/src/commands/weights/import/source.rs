@@ -83,7 +83,12 @@ impl Source {
         let Index { weight_map: Entries(promised) } = file.parse(&file.text()?)?;
         for name in BTreeSet::from_iter(promised.values()) {
             folder::check_inside(name)?;
-            self.add_tensors(ModelFile::find(folder.join(name))?)?;
+            let path = folder.join(name);
+            if !path.exists() {
+                return Err(Failure::usage(format!("{} is missing, although the index lists it", path.display()))
+                    .hint("let the download or the save finish"));
+            }
+            self.add_tensors(ModelFile::find(path)?)?;
         }
         if let Some((tensor, name)) = promised.iter().find(|(tensor, _)| !self.tensors.contains_key(*tensor)) {
             let why = format!("{} lacks the tensor {tensor:?}, which the index lists", folder.join(name).display());
