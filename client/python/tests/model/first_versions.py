@@ -174,7 +174,7 @@ def heads(rig: Rig) -> None:
     for version in tensors, tensors | copy:
         assert rig.load(version).lm_head.weight.equal(copy["lm_head.weight"].bfloat16())
     copy["lm_head.weight"][-1, -1] += 1
-    with pytest.raises(ConfigurationError, match=r"lm_head\.weight differs from the embedding"):
+    with pytest.raises(ConfigurationError, match=r"lm_head\.weight differs from the tied embedding"):
         rig.load(tensors | copy)
 
 
