@@ -41,6 +41,8 @@ mod rails;
 #[cfg(test)]
 mod removal;
 #[cfg(test)]
+mod renewal;
+#[cfg(test)]
 mod rollback;
 #[cfg(test)]
 mod served;
