@@ -18,6 +18,7 @@ use super::{
     slab_leases::SlabLeases,
     tier::TierWork,
     tree::TreeCache,
+    turnover::Turnover,
 };
 use crate::{
     calls::refusals,
@@ -67,6 +68,7 @@ pub(crate) struct HostedShard {
     // Freeing memory
     /// The shortages and the rate of grants, for the eviction task.
     pub(crate) eviction: Eviction,
+    pub(crate) turnover: Turnover,
     /// The lock of moves, and the failed allocations that start compaction.
     pub(crate) moves: MoveState,
     /// The extents that are emptied for their return to the directory.
@@ -93,6 +95,7 @@ impl HostedShard {
             leases: SlabLeases::default(),
             trees: TreeCache::default(),
             eviction: Eviction::default(),
+            turnover: Turnover::default(),
             homes: Homes::default(),
             moves: MoveState::default(),
             drains: Drains::default(),

@@ -14,6 +14,7 @@
 //! | `homes` | the history from which home sets are derived |
 //! | `allowance`, `page_queue` | the pages that writers may have in flight, and the writers that wait |
 //! | `eviction`, `reclaim`, `moves` | the input to eviction, to the return of extents and to compaction |
+//! | `turnover` | when a namespace of the class `memory` waits for its own quarantine |
 //! | `victims` | proposing evictions, whose slabs get no lease meanwhile |
 //! | `usage` | counting lookups and commits by namespace |
 //! | `pin_limit` | the namespaces that lack room, for whose sake new pins are limited |
@@ -46,6 +47,7 @@ pub(crate) mod slab_leases;
 pub(crate) mod suspend;
 pub(crate) mod tier;
 pub(crate) mod tree;
+mod turnover;
 mod turns;
 mod usage;
 mod victims;

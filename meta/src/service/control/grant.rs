@@ -179,6 +179,7 @@ impl Allocator {
         let mut turn = None;
         let granted = match policy {
             None => {
+                self.check_turnover(shard, &grant_request)?;
                 order.request.slots = advance.map_or(grant_request.slots, |advance| slots_within(advance, &request));
                 let even = self.even_order(shard, &order, &request.avoid)?;
                 order.even = even.as_ref().map_or_else(Vec::new, |even| even.nodes.clone());
@@ -232,6 +233,7 @@ impl Allocator {
             turn.record_grant(grant.id, holders, grant.slot_size.0.into(), grant.slots.0);
         }
         shard.eviction.record_grant(&grant);
+        shard.turnover.record_grant(&grant);
         if is_full_cache && grant.slab_bytes() < needed_bytes {
             shard.eviction.report_unmet((needed_bytes - grant.slab_bytes()) * grant.holders.len() as u64);
         }
@@ -247,6 +249,29 @@ impl Allocator {
             changes: messages::changes_since(&self.groups, request.seen),
             on_demand: is_scarce || advance.is_some_and(|advance| advance.is_on_demand),
             queued: None,
+        })
+    }
+
+    /// Has the writer try again later, if it must wait for the memory that it has freed itself.
+    fn check_turnover(&self, shard: &HostedShard, request: &GrantRequest) -> Result<(), Refusal> {
+        let (namespace, needed_bytes) = (request.namespace, u64::from(request.slot_size.0));
+        let can_borrow = self.groups.lendable().values().any(|largest| *largest >= needed_bytes);
+        let now = shard.hosted.log_now()?;
+        shard.hosted.read(|state| {
+            if !shard.turnover.must_wait(state, namespace, can_borrow, now) {
+                return Ok(());
+            }
+            let name = state.namespace(namespace).map_or("", |it| &it.name);
+            Err(Refusal::NoSpace(v1::NoSpace {
+                resource: format!(
+                    "{} {name} (caches fill the data nodes, so its deleted values count until their memory is free again)",
+                    grants::QUOTA
+                ),
+                retry_after_ms: millis(refusals::RETRY),
+                needed_bytes,
+                free_bytes: 0,
+                terminal: false,
+            }))
         })
     }
 
