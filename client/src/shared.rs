@@ -16,12 +16,17 @@ use crate::{
     limits::resources::Resources,
     read::{Reader, resolve::cache::Cache},
     session::{Session, reports},
+    weights::window::WindowMemory,
     write::Writer,
 };
 use parking_lot::Mutex;
 use quarry_fabric::{FabricError, Pool};
 use quarry_wire::ids::NamespaceId;
-use std::{collections::HashSet, sync::Arc, time::Duration};
+use std::{
+    collections::HashSet,
+    sync::{Arc, Weak},
+    time::Duration,
+};
 use tokio::{runtime::Handle, time::Instant};
 
 /// Grace period for background tasks when the client is dropped, or is closed after its overall deadline.
@@ -38,6 +43,8 @@ pub(crate) struct Shared {
     pub(crate) objects: Resources,
     /// The models whose trainer this client is or was.
     pub(crate) claimed_models: Mutex<HashSet<(NamespaceId, String)>>,
+    /// Owned by the handles of the models.
+    pub(crate) weights_window: Mutex<Weak<WindowMemory>>,
     /// Runs the cleanup of handles that are dropped outside a runtime.
     pub(crate) runtime: Handle,
 }
@@ -73,8 +80,18 @@ impl Shared {
         let reader = Reader::new(&session, &endpoints, &cache, read_window, values);
         let writer = Arc::new(Writer::new(&session, &endpoints, &cache, write_window));
         let objects = Resources::new(options.window_bytes);
-        let claimed_models = Mutex::default();
-        Ok(Self { session, endpoints, cache, reader, writer, objects, claimed_models, runtime: Handle::current() })
+        let (claimed_models, weights_window) = Default::default();
+        Ok(Self {
+            session,
+            endpoints,
+            cache,
+            reader,
+            writer,
+            objects,
+            claimed_models,
+            weights_window,
+            runtime: Handle::current(),
+        })
     }
 
     /// Shuts the client down. Returns how many background tasks did not finish in time.

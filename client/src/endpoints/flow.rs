@@ -1,32 +1,52 @@
-//! Fits the large transfers in one direction with one data node to the speed of that path.
+//! Fits the transfers in one direction with one data node to the speed of that path.
 //!
 //! Only completions show that a path works, so a slow path needs small operations and few of them at once. The *limit*
 //! of a flow is what its path moves in [`QUEUE_TIME`]. It bounds the bytes in flight and sets the size of operations.
-//! Fast paths reach the maximum within a few operations, and then carry whole pages.
+//! Like TCP, an idle flow starts small, because others may have filled the link meanwhile. Fast paths reach the maximum
+//! within two round trips, and then carry whole pages.
 //!
-//! Writes and staged reads call it around each large operation. See `docs/internals/slow-nodes.md` for all rules about
-//! slow and failed nodes.
+//! A full link also silences single connections for seconds. Each completion therefore *excuses* a silence that is
+//! proportional to its own time, so only a slow path gets more time than a dead node is given.
+//!
+//! Reads and writes of values run as a [`Transfer`]. Staged reads only report their operations. See
+//! `docs/internals/slow-nodes.md` for all rules about slow and failed nodes.
 
-use crate::limits::limiter::{Limiter, Sample, Share};
+use crate::limits::limiter::{Limiter, Sample, Share, Ticket};
+use futures::{StreamExt as _, stream::FuturesUnordered};
 use parking_lot::Mutex;
 use quarry_fabric::{Activity, OperationError, Wait};
-use std::{ops::Range, sync::Arc, time::Duration};
+use std::{collections::VecDeque, ops::Range, pin::pin, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
 /// Far above a round trip, so that the limit never leaves a link idle, and far below an attempt timeout.
 const QUEUE_TIME: Duration = Duration::from_millis(500);
-const LIMIT_MIN: usize = 1 << 20;
-const LIMIT_FIRST: usize = 4 << 20;
+const LIMIT_MIN: usize = 2 * OPERATION_BYTES_MIN;
+const LIMIT_FIRST: usize = OPERATIONS_PER_LIMIT * OPERATION_BYTES_MIN;
 const LIMIT_MAX: usize = 64 << 20;
+/// After this long without a completion, the limit returns to [`LIMIT_FIRST`].
+const IDLE_AFTER: Duration = Duration::from_secs(1);
 /// An operation takes this fraction of the limit, so it completes in time even if the path gets 40 times slower.
 const OPERATIONS_PER_LIMIT: usize = 8;
+/// Completes in time even if hundreds of clients share the node's link. Smaller transfers are neither cut nor counted.
+pub(crate) const OPERATION_BYTES_MIN: usize = 32 << 10;
+
 /// The weight of the past in a [`Pace`], against one for a new operation.
 const PAST_WEIGHT: u32 = 3;
-/// Smaller transfers are neither split nor counted.
-pub(crate) const OPERATION_BYTES_MIN: usize = 256 << 10;
-/// A part of a staged page must arrive within its ticket, even if hundreds of readers share the node's link.
-const PART_BYTES_MIN: usize = 32 << 10;
-const PART_BYTES_FIRST: usize = 64 << 10;
+/// With fewer bytes in flight and a shorter time, an operation measures only the latency.
+const MEASURED_MIN: (usize, Duration) = (256 << 10, Duration::from_millis(100));
+/// A path is slow if its last operation took this long, also per MiB in flight.
+const SLOW_FROM: Duration = Duration::from_millis(25);
+/// That time excuses this multiple, which covers four retransmissions of TCP.
+const EXCUSE_FACTOR: u32 = 16;
+const EXCUSE_MAX: Duration = Duration::from_secs(5);
+/// A path counts as working for this many excuses. That leaves time to try new connections.
+const EXCUSES_WHILE_WORKING: u32 = 3;
+
+/// The limit of staged pages only sizes their parts, because the data node admits them.
+const PAGE_LIMIT_FIRST: usize = 4 << 20;
+const PAGE_PART_BYTES_FIRST: usize = 64 << 10;
+/// A page has one part in flight, so the limit alone must not make that too small to fill a link.
+const PAGE_PART_BYTES_USUAL: usize = 256 << 10;
 
 /// The transfers in one direction between this client and one data node.
 #[derive(Debug)]
@@ -36,6 +56,7 @@ pub(crate) struct Flow {
     /// The probes with which waiting writes have checked the node.
     pub(crate) probes: Activity,
     limiter: Limiter,
+    pages: Limiter,
     state: Mutex<State>,
 }
 
@@ -44,6 +65,8 @@ struct State {
     /// What one operation moves in [`QUEUE_TIME`], including its wait behind others.
     part_bytes: usize,
     pace: Option<Pace>,
+    is_slow: bool,
+    works_until: Option<Instant>,
 }
 
 /// The recent speed of a path.
@@ -55,6 +78,26 @@ pub(crate) struct Pace {
     pub(crate) late_at: Option<Instant>,
 }
 
+/// The bytes of one read or write that have not arrived yet. Transfers start in the order of their creation, so under
+/// overload the earlier ones end in time.
+#[derive(Debug)]
+pub(crate) struct Transfer<'a> {
+    flow: &'a Flow,
+    ticket: Ticket,
+    missing: VecDeque<Range<usize>>,
+}
+
+/// Why an operation has failed, as far as its flow needs to know.
+pub(crate) trait Failure {
+    fn is_timeout(&self) -> bool;
+}
+
+impl Failure for OperationError {
+    fn is_timeout(&self) -> bool {
+        matches!(self, Self::Deadline)
+    }
+}
+
 /// One operation's share of a flow, until it is dropped.
 #[derive(Debug)]
 pub(crate) struct Operation<'a> {
@@ -64,53 +107,135 @@ pub(crate) struct Operation<'a> {
 
 impl Default for Flow {
     fn default() -> Self {
-        let state = Mutex::new(State { part_bytes: PART_BYTES_FIRST, pace: None });
-        Self { activity: Arc::default(), probes: Activity::default(), limiter: Limiter::new(LIMIT_FIRST), state }
+        let state = State { part_bytes: PAGE_PART_BYTES_FIRST, pace: None, is_slow: false, works_until: None };
+        Self {
+            activity: Arc::default(),
+            probes: Activity::default(),
+            limiter: Limiter::in_parts(LIMIT_FIRST, |bytes, limit| first_part(bytes, limit, OPERATION_BYTES_MIN)),
+            pages: Limiter::new(PAGE_LIMIT_FIRST),
+            state: Mutex::new(state),
+        }
     }
 }
 
 impl Flow {
-    /// Cuts `range` into equal parts, one per operation.
-    pub(crate) fn split(&self, range: Range<usize>) -> impl ExactSizeIterator<Item = Range<usize>> + use<> {
-        let wanted = (self.limiter.limit() / OPERATIONS_PER_LIMIT).max(OPERATION_BYTES_MIN);
-        let bytes = range.len().div_ceil((range.len() / wanted).max(1)).max(1);
-        let end = range.end;
-        range.step_by(bytes).map(move |start| start..end.min(start + bytes))
-    }
-
-    /// The start of `range`, which is not empty, for a read that has one operation in flight.
-    pub(crate) fn next_part(&self, range: Range<usize>) -> Range<usize> {
-        let part = self.split(range).next().expect("the range is not empty");
-        let parts = (part.len() / self.state.lock().part_bytes).max(1);
-        part.start..part.start + part.len().div_ceil(parts)
-    }
-
-    /// Waits in order until `bytes` fit the limit, but not beyond `deadline`.
-    ///
-    /// If nothing completes for a while, the operation starts in spite of the limit. On a dead path it then times out
-    /// in the fabric. And a caller that has stopped polling its own operations cannot block the others.
-    pub(crate) async fn admit(&self, bytes: usize, deadline: Instant) -> Operation<'_> {
-        let wait = Wait::until(deadline).or_stalled_for(2 * QUEUE_TIME);
-        match wait.run(&self.activity, self.limiter.admit(bytes)).await {
-            Some(share) => Operation { flow: self, share },
-            None => self.begin(bytes),
+    /// Queues a transfer. No operation crosses the end of one of its `segments`.
+    pub(crate) fn transfer(&self, segments: impl IntoIterator<Item = Range<usize>>) -> Transfer<'_> {
+        if self.activity.last_completion().is_some_and(|at| at.elapsed() >= IDLE_AFTER) {
+            self.limiter.resize(|limit| limit.min(LIMIT_FIRST));
         }
+        Transfer { flow: self, ticket: self.limiter.ticket(), missing: segments.into_iter().collect() }
     }
 
-    /// `None` until an operation has ended.
+    /// The start of `range`, which is not empty, for the read of a staged page.
+    pub(crate) fn next_part(&self, range: Range<usize>) -> Range<usize> {
+        let bytes = first_part(range.len(), self.pages.limit(), PAGE_PART_BYTES_USUAL);
+        range.start..range.start + bytes.div_ceil((bytes / self.state.lock().part_bytes).max(1))
+    }
+
+    /// Counts an operation of a staged page.
+    pub(crate) fn begin(&self, bytes: usize) -> Operation<'_> {
+        Operation { flow: self, share: self.pages.begin(bytes) }
+    }
+
+    /// `None` until an operation has measured it.
     pub(crate) fn pace(&self) -> Option<Pace> {
         self.state.lock().pace
     }
 
-    /// Counts an operation that does not wait for the limit.
-    pub(crate) fn begin(&self, bytes: usize) -> Operation<'_> {
-        Operation { flow: self, share: self.limiter.begin(bytes) }
+    /// Whether the path has completed an operation lately, for a path of its speed. A timeout is then no fault of the node.
+    pub(crate) fn is_working(&self) -> bool {
+        self.state.lock().works_until.is_some_and(|until| Instant::now() < until)
+    }
+
+    /// The time that one MiB takes, if the path is working but slow.
+    pub(crate) fn slow_pace(&self) -> Option<Duration> {
+        let state = self.state.lock();
+        let is_slow = state.is_slow && state.works_until.is_some_and(|until| Instant::now() < until);
+        state.pace.filter(|_| is_slow).map(|pace| pace.per_mib)
+    }
+
+    /// Waits until the first part of `bytes` fits the limit, but not beyond `deadline`.
+    ///
+    /// If nothing completes for a while, the operation starts in spite of the limit. On a dead path it then times out
+    /// in the fabric. And a caller that has stopped polling its own operations cannot block the others.
+    async fn admit(&self, ticket: Ticket, bytes: usize, deadline: Instant) -> Operation<'_> {
+        let wait = Wait::until(deadline).or_stalled_for(QUEUE_TIME).excusing(EXCUSE_MAX);
+        let admitted = wait.run(&self.activity, self.limiter.admit_as(ticket, bytes)).await;
+        Operation { flow: self, share: admitted.unwrap_or_else(|| self.limiter.begin(bytes)) }
+    }
+}
+
+/// The first of the equal parts into which `bytes` are cut under `limit`, so that no small rest remains.
+fn first_part(bytes: usize, limit: usize, least: usize) -> usize {
+    bytes.div_ceil((bytes / (limit / OPERATIONS_PER_LIMIT).max(least)).max(1))
+}
+
+impl Transfer<'_> {
+    /// Runs `operate` for the missing bytes. After a failure it starts no more, and returns once no operation is in flight.
+    /// The next attempt goes on from there.
+    pub(crate) async fn attempt<E: Failure, F: Future<Output = Result<(), E>>>(
+        &mut self,
+        deadline: Instant,
+        operate: impl Fn(Range<usize>) -> F,
+    ) -> Result<(), E> {
+        if self.missing.len() == 1 && self.missing[0].len() < OPERATION_BYTES_MIN {
+            return operate(self.missing[0].clone()).await;
+        }
+        // Boxed to keep the futures of small calls small.
+        Box::pin(self.attempt_in_parts(deadline, operate)).await
+    }
+
+    async fn attempt_in_parts<E: Failure, F: Future<Output = Result<(), E>>>(
+        &mut self,
+        deadline: Instant,
+        operate: impl Fn(Range<usize>) -> F,
+    ) -> Result<(), E> {
+        let Self { flow, ticket, missing } = self;
+        let mut running = FuturesUnordered::new();
+        let mut failures = Vec::new();
+        while let Some(next) = missing.front_mut() {
+            let mut admit = pin!(flow.admit(*ticket, next.len(), deadline));
+            let operation = loop {
+                tokio::select! {
+                    biased;
+                    operation = &mut admit => break Some(operation),
+                    Some(ended) = running.next() => if let Err(failure) = ended {
+                        failures.push(failure);
+                        break None;
+                    },
+                }
+            };
+            let Some(operation) = operation else { break };
+            let part = next.start..next.start + operation.share.amount;
+            next.start = part.end;
+            missing.pop_front_if(|rest| rest.start == rest.end);
+            running.push(operation.run(part.clone(), operate(part)));
+        }
+        while let Some(ended) = running.next().await {
+            failures.extend(ended.err());
+        }
+
+        // One timeout closes the endpoint, and so explains the other failures.
+        failures.sort_by_key(|(_, error)| !error.is_timeout());
+        failures.iter().for_each(|(part, _)| missing.push_front(part.clone()));
+        failures.into_iter().next().map_or(Ok(()), |(_, error)| Err(error))
     }
 }
 
 impl Operation<'_> {
-    /// Adapts the flow to an operation that has succeeded, or failed with `error`. Returns whether it was late.
-    pub(crate) fn end(self, error: Option<&OperationError>) -> bool {
+    async fn run<E: Failure>(
+        self,
+        part: Range<usize>,
+        work: impl Future<Output = Result<(), E>>,
+    ) -> Result<(), (Range<usize>, E)> {
+        let outcome = work.await;
+        self.end(outcome.as_ref().err());
+        outcome.map_err(|error| (part, error))
+    }
+
+    /// Adapts the flow to an operation that has succeeded, or failed with `error`.
+    pub(crate) fn end(self, error: Option<&impl Failure>) {
         let Self { flow, share } = self;
         let now = Instant::now();
         let took = now - share.began;
@@ -121,20 +246,25 @@ impl Operation<'_> {
         let per_mib = match error {
             None => {
                 let bounds = |limit: usize| LIMIT_MIN.max(limit / 2)..=LIMIT_MAX.min(2 * limit);
-                flow.limiter.resize(|limit| sample(share.queued).fit(limit, bounds(limit)));
+                share.limiter().resize(|limit| sample(share.queued).fit(limit, bounds(limit)));
+                let usual = took.min(own_per_mib);
+                let excuse = EXCUSE_MAX.min(EXCUSE_FACTOR * usual);
+                flow.activity.excuse(now + excuse);
+                state.works_until = state.works_until.max(Some(now + EXCUSES_WHILE_WORKING * excuse));
+                state.is_slow = usual >= SLOW_FROM;
                 (past * PAST_WEIGHT + own_per_mib) / (PAST_WEIGHT + 1)
             }
-            Some(OperationError::Deadline) => {
-                share.back_off(2, LIMIT_MIN);
+            Some(error) if error.is_timeout() => {
+                share.limiter().resize(|_| LIMIT_MIN);
                 // The operation would have taken even longer.
                 past.max(own_per_mib)
             }
-            Some(_) => return false,
+            Some(_) => return,
         };
-        state.part_bytes = sample(share.amount).fit(state.part_bytes, PART_BYTES_MIN..=2 * share.amount);
-        let is_late = took > QUEUE_TIME;
-        state.pace = Some(Pace { per_mib, late_at: if is_late { Some(now) } else { None } });
-        is_late
+        state.part_bytes = sample(share.amount).fit(state.part_bytes, OPERATION_BYTES_MIN..=2 * share.amount);
+        if share.queued >= MEASURED_MIN.0 || took >= MEASURED_MIN.1 {
+            state.pace = Some(Pace { per_mib, late_at: (took > QUEUE_TIME).then_some(now) });
+        }
     }
 }
 
@@ -142,84 +272,127 @@ impl Operation<'_> {
 mod tests {
     use super::*;
     use futures::future::join_all;
-    use tokio::time::{advance, sleep_until};
+    use std::iter::once;
+    use tokio::time::{advance, sleep, sleep_until};
 
     const MIB: usize = 1 << 20;
     const HOUR: Duration = Duration::from_secs(3600);
+    const SUCCESS: Option<&OperationError> = None;
 
-    /// Sends pages over a link of `mib_per_second`, and returns the limit and the seconds that they took.
-    async fn send(flow: &Flow, pages: usize, mib_per_second: f64) -> (usize, f64) {
-        let began = Instant::now();
-        let idle_at = Mutex::new(began);
-        let operation = async |part: Range<usize>| {
-            let operation = flow.admit(part.len(), began + HOUR).await;
-            let done = {
-                let mut idle_at = idle_at.lock();
-                let time = Duration::from_secs_f64(part.len() as f64 / MIB as f64 / mib_per_second);
-                *idle_at = Instant::now().max(*idle_at) + time;
-                *idle_at
-            };
-            sleep_until(done).await;
-            operation.end(None);
-        };
-        for _ in 0..pages {
-            join_all(flow.split(0..4 * MIB).map(operation)).await;
+    /// A link that carries one operation at a time.
+    struct Link {
+        flow: Flow,
+        idle_at: Mutex<Instant>,
+        operations: Mutex<Vec<Range<usize>>>,
+    }
+
+    impl Link {
+        fn new() -> Self {
+            Self { flow: Flow::default(), idle_at: Mutex::new(Instant::now()), operations: Mutex::default() }
         }
-        (flow.limiter.limit(), began.elapsed().as_secs_f64())
+
+        async fn carry(&self, part: Range<usize>, mib_per_second: f64) -> Result<(), OperationError> {
+            let time = Duration::from_secs_f64(part.len() as f64 / MIB as f64 / mib_per_second);
+            let done = Instant::now().max(*self.idle_at.lock()) + time;
+            *self.idle_at.lock() = done;
+            sleep_until(done).await;
+            self.flow.activity.record();
+            self.operations.lock().push(part);
+            Ok(())
+        }
+
+        /// Returns the seconds that `bytes` took.
+        async fn send(&self, bytes: usize, mib_per_second: f64) -> f64 {
+            let began = Instant::now();
+            let mut transfer = self.flow.transfer(once(0..bytes));
+            transfer.attempt(began + HOUR, |part| self.carry(part, mib_per_second)).await.unwrap();
+            began.elapsed().as_secs_f64()
+        }
+
+        fn take_sizes(&self) -> Vec<usize> {
+            self.operations.lock().drain(..).map(|part| part.len()).collect()
+        }
     }
 
     #[tokio::test(start_paused = true)]
     async fn the_limit_follows_the_speed_of_the_path_and_leaves_it_no_pause() {
-        let flow = Flow::default();
-        assert_eq!(send(&flow, 1, 1000.0).await.0, LIMIT_MAX);
-        assert_eq!(flow.split(0..4 * MIB).len(), 1);
-        let (limit, seconds) = send(&flow, 10, 4.0).await;
-        assert!((MIB..3 * MIB).contains(&limit) && seconds < 10.1, "{limit} bytes, {seconds} s");
-        assert!((240..260).contains(&flow.pace().unwrap().per_mib.as_millis()), "{:?}", flow.pace());
-        assert_eq!(flow.split(0..4 * MIB).len(), 4 * MIB / (limit / 8).max(OPERATION_BYTES_MIN));
+        let link = Link::new();
+        link.send(16 * MIB, 1000.0).await;
+        link.take_sizes();
+        link.send(4 * MIB, 1000.0).await;
+        assert_eq!((link.flow.limiter.limit(), link.take_sizes()), (LIMIT_MAX, vec![4 * MIB]));
+
+        let seconds = link.send(4 * MIB, 4.0).await + link.send(100 * MIB, 4.0).await + link.send(8 * MIB, 4.0).await;
+        let limit = link.flow.limiter.limit();
+        assert!((MIB..3 * MIB).contains(&limit) && seconds < 28.1, "{limit} bytes, {seconds} s");
+        assert!((200..260).contains(&link.flow.slow_pace().unwrap().as_millis()), "{:?}", link.flow.pace());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_parts_of_a_read_double_on_a_fast_path_and_shrink_at_once_on_a_slow_one() {
+    async fn an_idle_flow_starts_with_small_operations() {
+        let link = Link::new();
+        link.send(16 * MIB, 1000.0).await;
+        link.take_sizes();
+        advance(IDLE_AFTER).await;
+        link.send(MIB, 0.1).await;
+        assert!(link.take_sizes().iter().all(|bytes| *bytes == OPERATION_BYTES_MIN));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn transfers_end_one_after_another() {
+        let link = Link::new();
+        let seconds = join_all([(); 3].map(|()| link.send(4 * MIB, 1.0))).await;
+        assert!(seconds[0] < 4.6 && seconds[1] < 8.6 && seconds[2] < 12.1, "{seconds:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_second_attempt_sends_only_what_has_not_arrived() {
+        let link = Link::new();
+        let mut transfer = link.flow.transfer([7..MIB, MIB..2 * MIB + 5]);
+        let fails_midway = |part: Range<usize>| async {
+            if part.contains(&(MIB / 2)) { Err(OperationError::Deadline) } else { link.carry(part, 1.0).await }
+        };
+        assert_eq!(transfer.attempt(Instant::now() + HOUR, fails_midway).await, Err(OperationError::Deadline));
+        transfer.attempt(Instant::now() + HOUR, |part| link.carry(part, 1.0)).await.unwrap();
+
+        let mut parts = link.operations.into_inner();
+        parts.sort_by_key(|part| part.start);
+        assert!(parts.windows(2).all(|pair| pair[0].end == pair[1].start) && parts.iter().any(|it| it.end == MIB));
+        assert_eq!(parts[0].start..parts[parts.len() - 1].end, 7..2 * MIB + 5);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_slow_path_is_excused_for_long() {
+        for (mib_per_second, is_slow) in [(1000.0, false), (1.0, true)] {
+            let link = Link::new();
+            link.send(16 * MIB, mib_per_second).await;
+            assert!(link.flow.is_working() && link.flow.slow_pace().is_some() == is_slow);
+            sleep(EXCUSE_MAX / 5).await;
+            assert_eq!(link.flow.activity.excused_until() > Some(Instant::now()), is_slow);
+            sleep(EXCUSES_WHILE_WORKING * EXCUSE_MAX).await;
+            assert!(!link.flow.is_working() && link.flow.slow_pace().is_none());
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_parts_of_a_page_double_on_a_fast_path_and_shrink_at_once_on_a_slow_one() {
         let flow = Flow::default();
         for (kib, ms) in [(64, 1), (128, 1), (256, 1), (512, 2_000), (128, 4_000), (32, 1)] {
             assert_eq!(flow.next_part(0..4 * MIB), 0..kib << 10);
             let operation = flow.begin(kib << 10);
             advance(Duration::from_millis(ms)).await;
-            operation.end(None);
-        }
-    }
-
-    #[test]
-    fn parts_cover_their_range_without_a_small_rest() {
-        let flow = Flow::default();
-        assert_eq!(flow.split(7..MIB + 135).collect::<Vec<_>>(), [7..MIB / 2 + 71, MIB / 2 + 71..MIB + 135]);
-        assert_eq!(flow.split(0..MIB / 2 + 128).len(), 1);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn operations_that_time_out_together_halve_the_limit_once() {
-        let flow = Flow::default();
-        for limit in [LIMIT_FIRST / 2, LIMIT_MIN, LIMIT_MIN] {
-            let operations = [flow.begin(MIB), flow.begin(MIB)];
-            advance(HOUR).await;
-            assert_eq!(operations.map(|it| it.end(Some(&OperationError::Deadline))), [true; 2]);
-            assert_eq!(flow.limiter.limit(), limit);
+            operation.end(SUCCESS);
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_full_flow_delays_an_operation_until_room_is_freed_or_nothing_moves() {
+    async fn a_full_flow_delays_an_operation_until_nothing_moves() {
         let (flow, began) = (Flow::default(), Instant::now());
-        let first = flow.begin(LIMIT_FIRST);
-        let free = async {
-            sleep_until(began + QUEUE_TIME).await;
-            drop(first);
-        };
-        let (_second, ()) = tokio::join!(flow.admit(LIMIT_FIRST, began + HOUR), free);
+        let admit = || flow.admit(flow.limiter.ticket(), MIB, began + HOUR);
+        let _unpolled = join_all([(); OPERATIONS_PER_LIMIT].map(|()| admit())).await;
+        assert_eq!(began.elapsed(), Duration::ZERO);
+        admit().await;
         assert_eq!(began.elapsed(), QUEUE_TIME);
-        flow.admit(MIB, began + HOUR).await;
-        assert_eq!(began.elapsed(), 3 * QUEUE_TIME);
     }
 
     #[tokio::test(start_paused = true)]
@@ -228,7 +401,7 @@ mod tests {
         for (ms, is_late) in [(501, true), (500, false)] {
             let operation = flow.begin(MIB);
             advance(Duration::from_millis(ms)).await;
-            assert_eq!(operation.end(None), is_late);
+            operation.end(SUCCESS);
             assert_eq!(flow.pace().unwrap().late_at.is_some(), is_late);
         }
     }

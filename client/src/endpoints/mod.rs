@@ -12,7 +12,7 @@
 //! | `transfer.rs`, `source.rs` | run one write or read |
 //! | `local.rs`, `outbox.rs` | move their bytes through shared memory instead, to a node on this host |
 //! | `served.rs` | reads by calls instead, for a client without read keys |
-//! | `flow.rs` | fits large transfers to the speed of a path |
+//! | `flow.rs` | fits transfers to the speed of a path |
 //! | `monitor.rs`, `probe.rs` | probe the paths on which transfers have failed |
 //! | `rails/` | chooses among the rails of a node |
 //! | `buffers.rs`, `pinning.rs` | provide registered memory |

@@ -30,6 +30,7 @@ use std::{
         Arc, Weak,
         atomic::{AtomicBool, Ordering},
     },
+    time::Duration,
 };
 use tokio::time::Instant;
 
@@ -122,10 +123,26 @@ impl Endpoints {
         self.flows.lock().get(&(node, rail, direction))?.activity.last_completion()
     }
 
-    /// Whether any read has succeeded after `instant`.
-    pub(crate) fn has_read_since(&self, instant: Instant) -> bool {
+    /// When an operation in `direction` last succeeded with any node.
+    pub(crate) fn last_progress(&self, direction: Direction) -> Option<Instant> {
         let flows = self.flows.lock();
-        flows.iter().any(|((.., of), flow)| *of == Direction::Read && flow.activity.last_completion() > Some(instant))
+        flows.iter().filter(|((.., of), _)| *of == direction).filter_map(|(_, it)| it.activity.last_completion()).max()
+    }
+
+    /// The flows with `node`, on all its rails.
+    fn flows_of(&self, node: NodeId, direction: Direction) -> Vec<Arc<Flow>> {
+        let flows = self.flows.lock();
+        flows.iter().filter(|((to, _, of), _)| (*to, *of) == (node, direction)).map(|(_, it)| Arc::clone(it)).collect()
+    }
+
+    /// Whether a timeout is [no fault](Flow::is_working) of `node`. A client that skips silent nodes makes no allowance.
+    pub(crate) fn is_working(&self, node: NodeId, direction: Direction) -> bool {
+        !self.session.skips_silent_nodes() && self.flows_of(node, direction).iter().any(|flow| flow.is_working())
+    }
+
+    /// The [slow pace](Flow::slow_pace) of reads from `node`, on the best rail that has one.
+    pub(crate) fn slow_pace(&self, node: NodeId) -> Option<Duration> {
+        self.flows_of(node, Direction::Read).iter().filter_map(|flow| flow.slow_pace()).min()
     }
 
     /// Over how many stripes this client can reach a node that uses `provider`.

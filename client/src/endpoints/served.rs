@@ -32,6 +32,9 @@ const LARGE_READS_MAX: usize = 8;
 /// The pause after a node has refused a read for lack of buffers, which other replies free within milliseconds.
 const BUSY_PAUSE: Duration = Duration::from_millis(20);
 
+/// Ends one call that is stuck while the node answers others.
+const CALL_TIME_MAX: Duration = Duration::from_secs(30);
+
 /// The connections for large reads.
 #[derive(Debug)]
 pub(super) struct Connections {
@@ -83,11 +86,17 @@ impl Endpoints {
         let read = async {
             let mut has_reconnected = false;
             loop {
-                match self.call_read_frames(node, worker, from.request(&range), deadline).await {
+                let sent = Instant::now();
+                let until = deadline.min(sent + CALL_TIME_MAX);
+                match self.call_read_frames(node, worker, from.request(&range), until).await {
                     // The node is alive, so this must not look like a stall.
                     Err(fault) if is_busy(&fault) => {
                         activity.record();
                         self.session.control.pause(BUSY_PAUSE).await;
+                    }
+                    // A connection that was not made in time may be behind a full link.
+                    Err(Fault::Transport(_)) if sent.elapsed() >= self.session.options.attempt_timeout => {
+                        return Err(Fault::TimedOut);
                     }
                     // One broken connection proves nothing.
                     Err(Fault::Transport(_)) if !has_reconnected => has_reconnected = true,
@@ -105,6 +114,7 @@ impl Endpoints {
                 activity.record();
                 self.paths().record_success(node, Direction::Read);
             }
+            Err(Fault::TimedOut) if self.is_working(node, Direction::Read) => self.disconnect_served(node),
             Err(Fault::TimedOut | Fault::Transport(_)) => {
                 self.disconnect_served(node);
                 self.paths().record_read_timeout(node, began);

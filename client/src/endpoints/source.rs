@@ -31,6 +31,11 @@ pub(crate) struct Source {
 }
 
 impl Source {
+    /// The rail that a read by `worker` begins on.
+    pub(super) fn rail(&self, worker: usize) -> u32 {
+        self.paths[worker % self.paths.len()].id.rail
+    }
+
     /// The node, and the endpoint and place there of the `bytes` at `offset`.
     pub(super) fn locate(&self, offset: u64, bytes: u64) -> (NodeId, &FabricAddress, RemoteSpan) {
         let path = &self.paths[0];
@@ -188,8 +193,12 @@ impl Endpoints {
         if error.local_cause().is_some() || self.paths().skips(node, Traffic::Transfer(Direction::Read)) {
             return;
         }
+        let is_timeout = matches!(error, OperationError::Deadline | OperationError::NotStarted);
+        if (is_timeout || *error == OperationError::Closed) && self.is_working(node, Direction::Read) {
+            return;
+        }
         self.settings.forget(node);
-        if matches!(error, OperationError::Deadline | OperationError::NotStarted) {
+        if is_timeout {
             self.paths().record_read_timeout(node, began);
         } else {
             self.paths().record_refused_read(node);

@@ -33,6 +33,8 @@ pub(crate) struct Target<'a> {
     pub(crate) rail: u32,
     /// The local endpoint that connects to `address`.
     pub(crate) stripe: usize,
+    /// The length of the write that this operation is a part of. It decides on the local path.
+    pub(crate) whole_bytes: usize,
 }
 
 impl Endpoints {
@@ -53,7 +55,7 @@ impl Endpoints {
         let id =
             EndpointId { node: target.node, direction: Direction::Write, rail: target.rail, stripe: target.stripe };
         let mut outcome = None;
-        if let Some(candidate) = self.local_path(target.node, target.address, bytes) {
+        if let Some(candidate) = self.local_path(target.node, target.address, target.whole_bytes as u64) {
             outcome =
                 Box::pin(self.write_locally(&candidate, (id, target.address), (pieces, lent), remote, wait)).await;
         }

@@ -42,6 +42,14 @@ impl Transport {
         }
     }
 
+    /// The rail that a read by `worker` begins on.
+    pub(crate) fn rail(&self, worker: usize) -> u32 {
+        match self {
+            Self::Fabric(fabric) | Self::Local(LocalSource { fabric, .. }) => fabric.rail(worker),
+            Self::Served(..) => 0,
+        }
+    }
+
     pub(crate) fn epoch(&self) -> RegionEpoch {
         match self {
             Self::Fabric(fabric) | Self::Local(LocalSource { fabric, .. }) => fabric.epoch,

@@ -1,4 +1,4 @@
-//! The deadline of one page or command, which limits its time without progress (decisions 0062 and 0086).
+//! The deadline of one page, batch of weights or command, which limits its time without progress (decisions 0062 and 0086).
 //!
 //! | event | effect |
 //! | --- | --- |
@@ -19,6 +19,14 @@ use tokio::time::{Instant, timeout_at};
 const SETBACKS_MAX: u32 = 6;
 /// How often a waiting read checks the progress of others.
 const CHECK_PERIOD: Duration = Duration::from_millis(500);
+
+/// What the timeout of a call about values limits.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Timeout {
+    WholeCall,
+    /// For a call that is one step of a transfer whose length the application cannot foresee.
+    TimeWithoutProgress,
+}
 
 #[derive(Debug)]
 pub(crate) struct Deadline {
@@ -65,6 +73,11 @@ impl Deadline {
         self.timeout.is_some()
     }
 
+    /// How long an operation may wait for a slow path: as long as the deadline allows after any progress.
+    pub(crate) fn silence_max(&self) -> Duration {
+        self.timeout.unwrap_or(Duration::MAX)
+    }
+
     /// When the work ends unless it advances.
     pub(crate) fn at(&self) -> Instant {
         self.state.lock().at
@@ -98,6 +111,14 @@ impl Deadline {
     pub(crate) fn restart_at(&self, at: Instant) {
         if let Some(timeout) = self.timeout {
             self.postpone(at + timeout);
+        }
+    }
+
+    /// Counts the timeout from the last completion of the transfers that this work waits behind, if progress counts.
+    pub(crate) fn follow(&self, ahead: &Activity) {
+        let counts = self.state.lock().setbacks_left > 0;
+        if let Some(at) = ahead.last_completion().filter(|_| counts) {
+            self.restart_at(at);
         }
     }
 

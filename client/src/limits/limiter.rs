@@ -5,7 +5,7 @@
 //!
 //! | user | limits | of one |
 //! | --- | --- | --- |
-//! | `endpoints/flow.rs` | bytes of large transfers | path |
+//! | `endpoints/flow.rs` | bytes of transfers | path |
 //! | `write/throttle.rs` | bytes of puts | slab pool |
 //! | `limits/queues.rs` | commands about objects | namespace |
 //! | `blocks/budget/window.rs` | KiB of slices, or values of lookups | block client |
@@ -24,20 +24,35 @@ pub(crate) struct Limiter {
 #[derive(Debug, Default)]
 struct State {
     limit: usize,
+    /// Set if work starts in parts.
+    cut: Option<Cut>,
     /// Whether work starts once half of it fits.
     is_rounded: bool,
     in_flight: usize,
     backed_off_at: Option<Instant>,
     /// By ticket, which is the order of arrival.
-    waiters: BTreeMap<u64, Waiter>,
+    waiters: BTreeMap<Ticket, Waiter>,
     last_ticket: u64,
 }
 
 #[derive(Debug)]
 struct Waiter {
     amount: usize,
-    /// Receives [`Share::queued`].
-    start: oneshot::Sender<usize>,
+    start: oneshot::Sender<Start>,
+}
+
+/// How much of an amount starts at once under a limit, which is the second argument.
+pub(crate) type Cut = fn(usize, usize) -> usize;
+
+/// A place in the order of arrival.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct Ticket(u64);
+
+/// The fields of a [`Share`] that are known when it starts.
+#[derive(Clone, Copy, Debug, Default)]
+struct Start {
+    amount: usize,
+    queued: usize,
 }
 
 /// A part of the limit, until it is dropped.
@@ -45,7 +60,7 @@ struct Waiter {
 pub(crate) struct Share<'a> {
     limiter: &'a Limiter,
     /// Its place in the queue, while it waits.
-    ticket: Option<u64>,
+    waiting: Option<(Ticket, oneshot::Receiver<Start>)>,
     pub(crate) amount: usize,
     /// The work in flight when it began, including its own. Its time covers all of that.
     pub(crate) queued: usize,
@@ -62,6 +77,11 @@ impl Limiter {
         Self { state: Mutex::new(State { limit, is_rounded: true, ..State::default() }) }
     }
 
+    /// Admits work in parts, which `cut` sizes at the moment when they start.
+    pub(crate) fn in_parts(limit: usize, cut: Cut) -> Self {
+        Self { state: Mutex::new(State { limit, cut: Some(cut), ..State::default() }) }
+    }
+
     pub(crate) fn limit(&self) -> usize {
         self.state.lock().limit
     }
@@ -74,26 +94,37 @@ impl Limiter {
 
     /// Waits in order until `amount` fits. Zero never waits. Cancellation gives up the place, and leaks no room.
     pub(crate) async fn admit(&self, amount: usize) -> Share<'_> {
-        let (mut share, started) = {
+        self.admit_as(self.ticket(), amount).await
+    }
+
+    /// The next place in the order, for work that asks for its parts one after another.
+    pub(crate) fn ticket(&self) -> Ticket {
+        let mut state = self.state.lock();
+        state.last_ticket += 1;
+        Ticket(state.last_ticket)
+    }
+
+    /// Like [`Self::admit`], ahead of all later tickets. A ticket has one wait at a time.
+    pub(crate) async fn admit_as(&self, ticket: Ticket, amount: usize) -> Share<'_> {
+        let mut share = {
             let mut state = self.state.lock();
-            if amount == 0 || (state.waiters.is_empty() && state.has_room(amount)) {
-                return self.share(None, amount, state.start(amount));
+            let is_first = state.waiters.first_key_value().is_none_or(|(first, _)| ticket < *first);
+            if amount == 0 || (is_first && state.has_room(amount)) {
+                return self.share(None, state.start(amount));
             }
             let (start, started) = oneshot::channel();
-            state.last_ticket += 1;
-            let ticket = state.last_ticket;
             state.waiters.insert(ticket, Waiter { amount, start });
-            (self.share(Some(ticket), amount, 0), started)
+            self.share(Some((ticket, started)), Start::default())
         };
-        share.queued = started.await.expect("only its start or its share removes a waiter");
-        share.ticket = None;
-        share.began = Instant::now();
+        let (_, started) = share.waiting.as_mut().expect("the share waits");
+        let Start { amount, queued } = started.await.expect("only its start or its share removes a waiter");
+        (share.waiting, share.amount, share.queued, share.began) = (None, amount, queued, Instant::now());
         share
     }
 
     /// Counts work that starts in spite of the limit.
     pub(crate) fn begin(&self, amount: usize) -> Share<'_> {
-        self.share(None, amount, self.state.lock().start(amount))
+        self.share(None, self.state.lock().start(amount))
     }
 
     /// Replaces the limit by a function of it. After it has shrunk, waiters start only once the excess has ended.
@@ -103,21 +134,25 @@ impl Limiter {
         state.start_waiters();
     }
 
-    fn share(&self, ticket: Option<u64>, amount: usize, queued: usize) -> Share<'_> {
-        Share { limiter: self, ticket, amount, queued, began: Instant::now() }
+    fn share(&self, waiting: Option<(Ticket, oneshot::Receiver<Start>)>, Start { amount, queued }: Start) -> Share<'_> {
+        Share { limiter: self, waiting, amount, queued, began: Instant::now() }
     }
 }
 
 impl State {
-    const fn has_room(&self, amount: usize) -> bool {
-        let needed = if self.is_rounded { amount / 2 } else { amount };
+    fn part_of(&self, amount: usize) -> usize {
+        self.cut.map_or(amount, |cut| cut(amount, self.limit))
+    }
+
+    fn has_room(&self, amount: usize) -> bool {
+        let needed = if self.is_rounded { amount / 2 } else { self.part_of(amount) };
         self.in_flight == 0 || self.in_flight + needed <= self.limit
     }
 
-    /// Returns the work in flight, including `amount`.
-    const fn start(&mut self, amount: usize) -> usize {
+    fn start(&mut self, amount: usize) -> Start {
+        let amount = self.part_of(amount);
         self.in_flight += amount;
-        self.in_flight
+        Start { amount, queued: self.in_flight }
     }
 
     /// Waiters get their room here and not when they wake, so one whose task is not polled holds up no other.
@@ -131,6 +166,10 @@ impl State {
 }
 
 impl Share<'_> {
+    pub(crate) const fn limiter(&self) -> &Limiter {
+        self.limiter
+    }
+
     /// Divides the limit, down to `least`, because this work was far too late. Work that is late together counts once.
     pub(crate) fn back_off(&self, divisor: usize, least: usize) {
         let mut state = self.limiter.state.lock();
@@ -144,10 +183,11 @@ impl Share<'_> {
 impl Drop for Share<'_> {
     fn drop(&mut self) {
         let mut state = self.limiter.state.lock();
-        let was_waiting = self.ticket.is_some_and(|ticket| state.waiters.remove(&ticket).is_some());
-        if !was_waiting {
-            state.in_flight -= self.amount;
+        if let Some((ticket, started)) = &mut self.waiting {
+            state.waiters.remove(ticket);
+            self.amount = started.try_recv().unwrap_or_default().amount;
         }
+        state.in_flight -= self.amount;
         state.start_waiters();
     }
 }
@@ -203,6 +243,21 @@ mod tests {
         assert_eq!(limiter.free(), 3, "the small one has its room before it is polled");
         drop(small);
         assert_eq!(limiter.free(), 4);
+    }
+
+    #[tokio::test]
+    async fn the_parts_of_earlier_work_go_first_and_fit_the_limit_of_their_start() {
+        let limiter = Limiter::in_parts(4, |amount, limit| amount.min(limit));
+        let (earlier, later) = (limiter.ticket(), limiter.ticket());
+        let first = limiter.admit_as(earlier, 100).await;
+        let (mut other, mut second) = (Box::pin(limiter.admit_as(later, 100)), pin!(limiter.admit_as(earlier, 96)));
+        assert!(first.amount == 4 && poll!(&mut other).is_pending() && poll!(&mut second).is_pending());
+        limiter.resize(|_| 7);
+        drop(first);
+        assert!(poll!(&mut other).is_pending());
+        assert_eq!(second.await.amount, 7);
+        drop(other);
+        assert_eq!(limiter.free(), 7);
     }
 
     #[tokio::test]

@@ -10,6 +10,7 @@ use super::{
 use crate::{
     endpoints::buffers::Buffer,
     error::{CallError, DeleteError, GetError, PinError, PutError},
+    limits::deadline::Timeout,
     read,
     session::{calls, view::NamespaceInfo},
     shared::Shared,
@@ -42,13 +43,19 @@ pub struct Namespace {
     shared: Arc<Shared>,
     info: Arc<NamespaceInfo>,
     fresh: bool,
+    timeout: Timeout,
     put_options: PutOptions,
 }
 
 impl Namespace {
     pub(crate) fn new(shared: Arc<Shared>, info: NamespaceInfo) -> Self {
         let fresh = info.class == Class::Durable;
-        Self { shared, info: Arc::new(info), fresh, put_options: PutOptions::new() }
+        Self { shared, info: Arc::new(info), fresh, timeout: Timeout::WholeCall, put_options: PutOptions::new() }
+    }
+
+    /// Returns a handle whose gets and puts go on for as long as their bytes move.
+    pub(crate) fn patient(&self) -> Self {
+        Self { timeout: Timeout::TimeWithoutProgress, ..self.clone() }
     }
 
     pub(crate) const fn shared(&self) -> &Arc<Shared> {
@@ -135,7 +142,7 @@ impl Namespace {
         let lengths: Vec<usize> = items.iter().map(|item| item.payload.len()).collect();
         calls::call(session, "put", async {
             let results = match self.put_options.check(self.info.class) {
-                Ok(terms) => self.shared.writer.put_many(self.info.id, terms, items).await,
+                Ok(terms) => self.shared.writer.put_many(self.info.id, terms, items, self.timeout).await,
                 Err(error) => vec![Err(error); items.len()],
             };
             session.counters.meters.record_put(began.elapsed(), &lengths, &results);
@@ -182,7 +189,7 @@ impl Namespace {
         let session = &self.shared.session;
         let began = Instant::now();
         calls::call(session, "get", async {
-            let results = self.shared.reader.get_many(self.info.id, keys, self.fresh).await;
+            let results = self.shared.reader.get_many(self.info.id, keys, self.fresh, self.timeout).await;
             let length = |value: &Option<Value>| value.as_ref().map(|value| value.bytes.len());
             session.counters.meters.record_get(began.elapsed(), results.iter().map(|it| it.as_ref().map(length)));
             results
@@ -226,7 +233,7 @@ impl Namespace {
         let session = &self.shared.session;
         let began = Instant::now();
         calls::call(session, "get_into", async {
-            let results = self.shared.reader.get_into_many(self.info.id, items, self.fresh).await;
+            let results = self.shared.reader.get_into_many(self.info.id, items, self.fresh, self.timeout).await;
             let length = |got: &Option<Got>| got.map(|got| got.len);
             session.counters.meters.record_get(began.elapsed(), results.iter().map(|(_, it)| it.as_ref().map(length)));
             results

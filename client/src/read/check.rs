@@ -9,12 +9,15 @@ use quarry_wire::{
     ids::{NamespaceId, NodeId},
     key::Key,
 };
+use std::time::Duration;
 
 /// Why reading a copy failed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum CopyError {
     /// The lease expired before the data was verified.
     LeaseExpired,
+    /// The deadline passed while the holder was sending.
+    TooSlow,
     /// The holder was unreachable or rejected the read.
     Unreachable { node: NodeId, last: String },
     /// This process or its host cannot use the fabric.
@@ -37,6 +40,8 @@ pub(crate) struct Expected<'a> {
     pub(crate) key: &'a Key,
     pub(crate) found: &'a ValueLocation,
     pub(crate) node: NodeId,
+    /// The end of the last lease that names this copy.
+    pub(crate) lease_end: Duration,
 }
 
 impl Expected<'_> {
@@ -44,7 +49,7 @@ impl Expected<'_> {
     pub(crate) fn check(&self, head: &[u8], payload: Sum, clock: &dyn Clock) -> Result<(), CopyError> {
         let outcome = self.compare(head, payload);
         // After the lease the slot may have been reused, so the data is invalid even if it matches.
-        if clock.boot() >= self.found.lease_end {
+        if clock.boot() >= self.lease_end {
             return Err(CopyError::LeaseExpired);
         }
         outcome.map_err(|what| CopyError::Corrupt { node: self.node, what })
@@ -94,10 +99,7 @@ mod tests {
         ids::WriterId,
         version::{HybridClock, Version},
     };
-    use std::{
-        sync::atomic::{AtomicU64, Ordering},
-        time::Duration,
-    };
+    use std::sync::atomic::{AtomicU64, Ordering};
 
     const NODE: NodeId = NodeId(5);
 
@@ -150,7 +152,8 @@ mod tests {
             self.check_in(NamespaceId(4))
         }
         fn check_in(&self, namespace: NamespaceId) -> Result<(), CopyError> {
-            let expected = Expected { namespace, key: &self.key, found: &self.found, node: NODE };
+            let expected =
+                Expected { namespace, key: &self.key, found: &self.found, node: NODE, lease_end: self.found.lease_end };
             expected.check(&self.head, Sum::of(&self.payload), &TickingClock::default())
         }
     }

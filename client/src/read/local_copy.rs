@@ -121,7 +121,7 @@ impl Reader {
         });
         let node = found.copies[copy.copy].region.node;
         let outcome = if span.is_valid() {
-            Expected { namespace: *namespace, key, found, node }.check(
+            Expected { namespace: *namespace, key, found, node, lease_end: found.lease_end }.check(
                 head,
                 payload,
                 &*self.fetcher.session.options.clock,

@@ -33,6 +33,8 @@ pub(crate) struct PendingGet {
     pub(crate) lease_expired: bool,
     /// The only acceptable version, for a read through a pin.
     pub(crate) pinned: Option<Version>,
+    /// The last result of resolving the key during a fetch. It extends the lease of the copies that it names.
+    renewal: Option<Arc<ValueLocation>>,
 }
 
 #[derive(Debug)]
@@ -69,6 +71,7 @@ impl PendingGet {
             resolves_left: RESOLVES_MAX,
             lease_expired: false,
             pinned: None,
+            renewal: None,
         }
     }
 
@@ -104,10 +107,27 @@ impl PendingGet {
         }
     }
 
-    /// Whether the lease ends before a read that takes `latency`. A pin gets no new lease, so it is used to its end.
-    pub(crate) fn needs_new_lease(&self, now: Duration, latency: Duration) -> bool {
-        let end = if self.pinned.is_some() { now } else { now + latency };
-        matches!(&self.state, State::Found { found, .. } if end >= found.lease_end)
+    /// The end of the last lease on `copy`. Zero unless the get is located.
+    pub(crate) fn lease_end(&self, copy: usize) -> Duration {
+        let State::Found { found, .. } = &self.state else { return Duration::ZERO };
+        let renewal = self.renewal.as_ref().filter(|it| it.names(found.version, &found.copies[copy]));
+        found.lease_end.max(renewal.map_or(Duration::ZERO, |it| it.lease_end))
+    }
+
+    /// Whether the get is located and all its leases have ended. A pin gets no new lease.
+    pub(crate) fn needs_renewal(&self, now: Duration) -> bool {
+        let has_ended = |it: &Arc<ValueLocation>| now >= it.lease_end;
+        let is_unleased = matches!(&self.state, State::Found { found, .. } if has_ended(found));
+        is_unleased && self.pinned.is_none() && self.renewal.as_ref().is_none_or(has_ended)
+    }
+
+    /// Records the result of a renewal. Unless it names one of the known copies, the key must be resolved again.
+    pub(crate) fn renew(&mut self, resolved: Resolved) {
+        let State::Found { found, .. } = &self.state else { return };
+        self.renewal = resolved.ok().flatten().filter(|it| it.shares_a_copy(found));
+        if self.renewal.is_none() {
+            self.record_failure(CopyError::LeaseExpired);
+        }
     }
 
     /// Completes the get with a verified payload.
@@ -135,7 +155,7 @@ impl PendingGet {
     /// Records that reading a copy failed.
     pub(crate) fn record_failure(&mut self, error: CopyError) {
         // Another copy would not help: all share the lease and the deadline.
-        let affects_all_copies = matches!(error, CopyError::LeaseExpired | CopyError::WindowFull);
+        let affects_all_copies = matches!(error, CopyError::LeaseExpired | CopyError::TooSlow | CopyError::WindowFull);
         self.lease_expired = matches!(error, CopyError::LeaseExpired);
         // A wait for the holders explains why they are unreachable.
         if !matches!((&self.last, &error), (Some(CopyError::Waiting { .. }), CopyError::Unreachable { .. })) {
@@ -189,6 +209,7 @@ pub(crate) fn final_error(error: Option<CopyError>) -> GetError {
         Some(CopyError::Unreachable { node, last }) => GetError::Unreachable { node, last },
         Some(CopyError::Local(error)) => GetError::Fabric(*error),
         Some(CopyError::LeaseExpired) => timed_out("the lease ended before the bytes were checked"),
+        Some(CopyError::TooSlow) => timed_out("the bytes were still arriving: the links are too slow for this timeout"),
         Some(CopyError::WindowFull) => timed_out("waiting for space in the window"),
         Some(CopyError::NotResident) => GetError::NotResident,
         Some(CopyError::Missing { node }) => {

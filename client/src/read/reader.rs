@@ -7,7 +7,7 @@ use super::{
     check::CopyError,
     damage::DamageReporter,
     fetch::{
-        Fetcher,
+        Call, Fetcher,
         records::{FailedRegions, RecordLookups},
     },
     journal::{
@@ -15,19 +15,16 @@ use super::{
         locate::{Located, locate},
     },
     pending::{PendingGet, State, VerifiedValue, final_error},
-    resolve::{
-        batcher::ResolveBatcher,
-        cache::{Cache, Resolved, ValueLocation},
-    },
+    resolve::cache::{Cache, Resolved, ValueLocation},
     scatter::Scatter,
     staged::StagedReader,
     steps::{Event, Source, Step, Steps},
 };
 use crate::{
     boxed,
-    endpoints::{Endpoints, buffers::Buffer},
+    endpoints::{Direction, Endpoints, buffers::Buffer},
     error::GetError,
-    limits::deadline::Deadline,
+    limits::deadline::{Deadline, Timeout},
     session::Session,
     types::{Got, Value},
 };
@@ -98,7 +95,6 @@ impl PageBytes {
 pub(crate) struct Reader {
     session: Arc<Session>,
     cache: Arc<Mutex<Cache>>,
-    resolves: ResolveBatcher,
     pub(super) fetcher: Fetcher,
     records: RecordLookups,
     journal: JournalReader,
@@ -121,7 +117,6 @@ impl Reader {
         Self {
             session: Arc::clone(session),
             cache: Arc::clone(cache),
-            resolves: ResolveBatcher::default(),
             fetcher,
             records: RecordLookups::new(Arc::clone(endpoints)),
             journal: JournalReader::new(Arc::clone(session), Arc::clone(&staged)),
@@ -136,9 +131,10 @@ impl Reader {
         namespace: NamespaceId,
         keys: &[Key],
         fresh: bool,
+        timeout: Timeout,
     ) -> Vec<Result<Option<Value>, GetError>> {
         let mut gets: Vec<PendingGet> = keys.iter().map(|key| PendingGet::new(key.clone(), None)).collect();
-        self.get_all(namespace, &mut gets, fresh).await;
+        self.get_all(namespace, &mut gets, fresh, timeout).await;
         gets.into_iter().map(into_value).collect()
     }
 
@@ -149,10 +145,11 @@ impl Reader {
         namespace: NamespaceId,
         items: Vec<(Key, Buffer)>,
         fresh: bool,
+        timeout: Timeout,
     ) -> Vec<Filled<Buffer>> {
         let mut gets: Vec<PendingGet> =
             items.into_iter().map(|(key, buffer)| PendingGet::new(key, Some(buffer.into()))).collect();
-        self.get_all(namespace, &mut gets, fresh).await;
+        self.get_all(namespace, &mut gets, fresh, timeout).await;
         gets.into_iter().map(into_filled).map(|(buffers, got)| (buffers.into_single(), got)).collect()
     }
 
@@ -182,7 +179,8 @@ impl Reader {
                 self.journal.holders.forget(namespace, gets[0].key.clone());
             }
         }
-        self.run(namespace, &mut gets, Source::Durable { waits_for_holders }, access == Access::Fresh, deadline).await;
+        let call = Call { namespace, confirmation: confirmation(access == Access::Fresh), deadline, is_page: true };
+        self.run(call, &mut gets, Source::Durable { waits_for_holders }).await;
         let [mut get] = gets;
         *into = get.into.take().map(Scatter::into_single);
         let page =
@@ -251,25 +249,25 @@ impl Reader {
         gets.into_iter().map(into_filled).collect()
     }
 
-    async fn get_all(&self, namespace: NamespaceId, gets: &mut [PendingGet], fresh: bool) {
-        let Some(deadline) = self.deadline_or_fail(gets) else { return };
+    async fn get_all(&self, namespace: NamespaceId, gets: &mut [PendingGet], fresh: bool, timeout: Timeout) {
+        let Some(deadline) = &self.deadline_or_fail(gets, timeout) else { return };
         if !fresh {
             self.apply_cache(namespace, gets);
         }
         let source =
             if self.is_durable(namespace) { Source::Durable { waits_for_holders: true } } else { Source::Cache };
-        self.run(namespace, gets, source, fresh, &Deadline::fixed(deadline)).await;
+        self.run(Call { namespace, confirmation: confirmation(fresh), deadline, is_page: false }, gets, source).await;
     }
 
     async fn get_all_pinned(&self, namespace: NamespaceId, gets: &mut [PendingGet]) {
-        let Some(deadline) = self.deadline_or_fail(gets) else { return };
+        let Some(deadline) = &self.deadline_or_fail(gets, Timeout::WholeCall) else { return };
         let source = Source::Pinned { has_journals: self.is_durable(namespace) };
-        self.run(namespace, gets, source, false, &Deadline::fixed(deadline)).await;
+        self.run(Call { namespace, confirmation: confirmation(false), deadline, is_page: false }, gets, source).await;
     }
 
     /// The deadline of a call that begins now. Fails all gets if the session accepts no call.
-    fn deadline_or_fail(&self, gets: &mut [PendingGet]) -> Option<Instant> {
-        let deadline = self.session.deadline();
+    fn deadline_or_fail(&self, gets: &mut [PendingGet], timeout: Timeout) -> Option<Deadline> {
+        let deadline = self.session.deadline_for(timeout);
         if let Err(error) = &deadline {
             for get in gets {
                 get.state = State::Done(Err(error.clone().into()));
@@ -279,14 +277,8 @@ impl Reader {
     }
 
     /// The read loop: performs steps until every get is done or out of attempts.
-    async fn run(
-        &self,
-        namespace: NamespaceId,
-        gets: &mut [PendingGet],
-        source: Source,
-        fresh: bool,
-        deadline: &Deadline,
-    ) {
+    async fn run(&self, call: Call<'_>, gets: &mut [PendingGet], source: Source) {
+        let Call { namespace, confirmation, deadline, is_page } = call;
         let control = &self.session.control;
         let mut steps = Steps::new(source);
         let mut failed_regions = FailedRegions::new();
@@ -296,14 +288,16 @@ impl Reader {
             let until = deadline.at();
             event = match steps.next(event, gets, now >= until) {
                 Step::Resolve => {
-                    self.resolve_pending(namespace, gets, confirmation(fresh), until).await;
+                    self.resolve_pending(namespace, gets, confirmation, until).await;
                     Event::Resolved
                 }
                 Step::Fetch => {
                     let done = count_done(gets);
-                    let refused = self.fetcher.fetch(namespace, gets, deadline).await;
-                    if deadline.is_moving() && count_done(gets) == done {
+                    let refused = self.fetcher.fetch(call, gets).await;
+                    if is_page && count_done(gets) == done {
                         self.record_failed_fetch(now, deadline);
+                    } else if count_done(gets) == done {
+                        deadline.record_failure();
                     }
                     failed_regions = if matches!(source, Source::Pinned { .. }) {
                         failed_regions_of_pins(gets, &refused)
@@ -331,9 +325,10 @@ impl Reader {
     /// journals get it anew.
     fn record_failed_fetch(&self, began: Instant, deadline: &Deadline) {
         self.staged.traffic.record_failed_fetch(began.elapsed());
-        if self.fetcher.endpoints.has_read_since(began) && deadline.left() < began.elapsed() {
-            deadline.record_setback();
+        if self.fetcher.endpoints.last_progress(Direction::Read) > Some(began) && deadline.left() < began.elapsed() {
+            deadline.record_progress();
         }
+        deadline.record_failure();
     }
 
     /// Locates the gets that have a leased descriptor.
@@ -383,7 +378,7 @@ impl Reader {
     ) {
         let unresolved = |get: &&PendingGet| get.needs_resolve();
         let keys: Vec<Key> = gets.iter().filter(unresolved).map(|get| get.key.clone()).collect();
-        let resolved = self.resolves.resolve(&self.session, namespace, &keys, confirmation, deadline).await;
+        let resolved = self.fetcher.resolves.resolve(&self.session, namespace, &keys, confirmation, deadline).await;
         let now = self.session.options.clock.boot();
         let is_durable = self.is_durable(namespace);
         let mut cache = self.cache.lock();

@@ -6,9 +6,10 @@
 //! | durable values | read the journals, then resolve again, until the deadline |
 //! | pinned values | look for new read keys or refresh the view once, then read the journals if there are any |
 //!
-//! A `cache` value is resolved at most twice, with two exceptions: a region's read key has changed, or the lease
-//! expired while the rest of the batch made progress. In the latter case a durable value is also resolved again before
-//! any journal is read. Pinned values are never resolved.
+//! A `cache` value is resolved at most twice, unless a region's read key has changed, a node was silent and only
+//! time without progress counts, or the value has moved while the rest of the batch made progress. In the last case a
+//! durable value is also resolved again before any journal is read. Renewals of a lease do not count, and pinned values
+//! are never resolved.
 //!
 //! A get is *located* while it has a descriptor with copies left to try. [`Steps`] is the state machine that turns the
 //! result of each step into the next one.
@@ -166,7 +167,7 @@ fn next_for_cache(event: Event, gets: &mut [PendingGet], past_deadline: bool) ->
     match event {
         Event::Fetched { made_progress } => {
             if made_progress {
-                // These leases expired while their gets were queued behind the others.
+                // These values moved while their gets were queued behind the others.
                 gets.iter_mut().filter(|get| get.lease_expired).for_each(|get| get.allow_resolves(RESOLVES_MAX));
             }
             return Step::LookUpRecords;
@@ -322,15 +323,6 @@ mod tests {
             batch.gets[1].complete(Bytes::new(), 0);
             assert_eq!(batch.after(Event::Fetched { made_progress }), step);
         }
-    }
-
-    #[test]
-    fn a_read_that_would_outlast_its_lease_is_started_only_under_a_pin() {
-        let mut get = Batch::located(Source::Cache).gets.remove(0);
-        let (second, now) = (Duration::from_secs(1), Duration::MAX - Duration::from_secs(1));
-        assert_eq!([second / 2, second].map(|latency| get.needs_new_lease(now, latency)), [false, true]);
-        get.pinned = Some(Version::default());
-        assert!(!get.needs_new_lease(now, second));
     }
 
     #[test]

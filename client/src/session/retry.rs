@@ -194,6 +194,8 @@ pub(crate) enum AttemptResult {
     NoReply { fault: Fault, maybe_logged: bool },
     /// The frame did not reach enough holders; no Commit was sent.
     TooFewWritten { written: usize, needed: usize, last: String },
+    /// The holders work, but the frame could not arrive before the deadline or the end of the grant. No Commit was sent.
+    TooSlow,
     /// The current version, resolved after a Commit with an unknown outcome.
     Resolved(Option<Version>),
 }
@@ -216,7 +218,7 @@ impl AttemptResult {
                     | Outcome::UnknownGrant(_)
                     | Outcome::NotConfirmed(_)
             ),
-            Self::NoReply { .. } | Self::TooFewWritten { .. } => true,
+            Self::NoReply { .. } | Self::TooFewWritten { .. } | Self::TooSlow => true,
             Self::Resolved(_) => false,
         }
     }
@@ -345,6 +347,10 @@ pub(crate) fn after_put(attempt: &AttemptResult, progress: &PutProgress) -> PutS
                 step => step,
             }
         }
+        AttemptResult::TooSlow => another_grant(
+            "the bytes were still leaving: the links are too slow for this timeout, or for one value within its grant"
+                .to_owned(),
+        ),
         AttemptResult::Resolved(Some(current)) if *current == own => PutStep::Done,
         AttemptResult::Resolved(_) => {
             indeterminate("the commit returned no outcome, and this version is not current".to_owned())

@@ -52,13 +52,13 @@ pub enum WeightsError {
     },
     /// The namespace's quota or the data nodes have no space for the version.
     #[error(
-        "{shortage}. Provide quota and space on the data nodes for five versions with all their copies, which is {} MiB",
+        "{shortage}. A quota of {} MiB suffices, if the data nodes have space for six versions with all their copies",
         needed_bytes.div_ceil(1 << 20)
     )]
     NoSpace {
         /// The refusal of a put.
         shortage: PutError,
-        /// The space of the last two versions, the served one, the next one, and one that a slow reader holds.
+        /// A quota that suffices for this model, beside the namespace's other values.
         needed_bytes: u64,
     },
     /// So many servers will never take the current version that a wait for them cannot succeed.

@@ -8,7 +8,6 @@ use super::{
     keys::Keys,
     model::Model,
     readers::Reporter,
-    window::SpareWindows,
 };
 use crate::{boxed, client::Client, namespace::Namespace, objects::ObjectError, session::control::DIRECTORY};
 use parking_lot::Mutex;
@@ -40,8 +39,14 @@ impl Client {
     pub async fn weights(&self, namespace: &str, model: &str) -> Result<Weights, WeightsError> {
         let name = model.trim_end_matches('/').to_owned();
         let keys = Keys::new(&name)?;
-        let namespace = self.namespace_of_weights(namespace).await?;
-        let model = Model { namespace, name, keys, windows: SpareWindows::default(), known_servers: Mutex::default() };
+        let namespace = self.namespace_of_weights(namespace).await?.patient();
+        let window = {
+            let mut known = self.shared().weights_window.lock();
+            let window = known.upgrade().unwrap_or_default();
+            *known = Arc::downgrade(&window);
+            window
+        };
+        let model = Model { namespace, name, keys, window, known_servers: Mutex::default() };
         Ok(Weights { model: Arc::new(model) })
     }
 

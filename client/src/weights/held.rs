@@ -67,7 +67,7 @@ impl HeldVersion {
     }
 
     /// Fills each memory with the elements of its slice, in C order. It reads only the packs that the slices overlap, and
-    /// verifies each. The client's threads share the copies, and its timeout limits each batch of about 8 MiB.
+    /// verifies each. The client's threads share the copies, and its timeout limits the time without progress.
     ///
     /// Calls may run side by side; [`batches`](Self::batches) divides slices among them. No memory is written after the
     /// future is dropped.

@@ -47,13 +47,14 @@ mod model;
 mod packs;
 mod parts;
 mod publish;
+mod quota;
 mod read;
 mod readers;
 mod region;
 mod slices;
 mod tensor;
 mod threads;
-mod window;
+pub(crate) mod window;
 mod write;
 
 pub use error::WeightsError;

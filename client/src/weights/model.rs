@@ -4,7 +4,7 @@ use super::{
     error::WeightsError,
     head::{Head, Reports, Trainer, VersionId, VersionInfo},
     keys::Keys,
-    window::SpareWindows,
+    window::WindowMemory,
 };
 use crate::{
     boxed,
@@ -17,7 +17,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use quarry_proto::{rpc, v1};
 use quarry_wire::{grant::Class, key::Key, units::millis};
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
 /// One model in a namespace.
@@ -26,7 +26,7 @@ pub(super) struct Model {
     pub(super) namespace: Namespace,
     pub(super) name: String,
     pub(super) keys: Keys,
-    pub(super) windows: SpareWindows,
+    pub(super) window: Arc<WindowMemory>,
     /// The servers that reported when the last wait for them succeeded. The next one names those that have fallen silent.
     pub(super) known_servers: Mutex<BTreeSet<String>>,
 }

@@ -8,7 +8,7 @@ use super::{
     tensor::Slice,
     write::put,
 };
-use crate::{boxed, error::PutError, types::PutItem};
+use crate::{boxed, types::PutItem};
 use bytes::Bytes;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -18,8 +18,6 @@ const MANIFEST_PART_BYTES: usize = 1 << 20;
 /// With more old versions than this that a new leader cannot vouch for, a publish waits until it can. A fast trainer
 /// would otherwise fill its quota after a failover.
 const UNSURE_MAX: usize = 1;
-/// A namespace needs space for this many versions.
-const VERSIONS_AT_ONCE: u64 = 5;
 
 impl Weights {
     /// Begins to publish a version, and deletes what earlier ones have left.
@@ -56,7 +54,7 @@ impl Weights {
     }
 
     /// Writes the part of `rank`. `sources` are the slices that it gave for the layout, each with its elements in C order.
-    /// The client's threads share the copies, and its timeout limits each batch of about 8 MiB.
+    /// The client's threads share the copies, and its timeout limits the time without progress.
     ///
     /// # Errors
     /// [`WeightsError::Invalid`] if the slices do not match; [`WeightsError::NoSpace`]; another failed put.
@@ -69,11 +67,8 @@ impl Weights {
     ) -> Result<(), WeightsError> {
         let sources = Vec::from_iter(sources.iter().map(|(slice, memory)| (slice, memory.as_ref())));
         match Box::pin(self.model.write_packs(attempt, layout, rank, &sources)).await {
-            Err(WeightsError::Put(shortage @ PutError::NoSpace { .. })) => {
-                let copies = u64::from(self.model.namespace.info().copies);
-                Err(WeightsError::NoSpace { shortage, needed_bytes: VERSIONS_AT_ONCE * copies * layout.bytes() as u64 })
-            }
-            result => result,
+            Ok(()) => Ok(()),
+            Err(error) => Err(Box::pin(self.model.advise(error, layout)).await),
         }
     }
 
@@ -99,7 +94,9 @@ impl Weights {
             values: layout.packs(None).len() + items.len(),
             manifest_parts: items.len(),
         };
-        put(model.namespace.clone(), items).await?;
+        if let Err(error) = put(model.namespace.clone(), items).await {
+            return Err(model.advise(error, layout).await);
+        }
 
         let (is_whole, reports) = tokio::try_join!(model.is_whole(&version), model.reports())?;
         let trainer = model.trainer();

@@ -124,7 +124,7 @@ impl Model {
         packs: Vec<Pack>,
         destination: &Destination<'_>,
     ) -> Result<(), WeightsError> {
-        let mut window = self.windows.open(self.namespace.shared(), packs).map_err(GetError::Fabric)?;
+        let mut window = self.window.open(self.namespace.shared(), packs).map_err(GetError::Fabric)?;
         let mut gets = Tasks::new();
         loop {
             while let Some(batch) = window.next(gets.len()).await.map_err(GetError::Fabric)? {
@@ -132,7 +132,6 @@ impl Model {
                 gets.spawn(get(self.namespace.cached(), attempt, keys, batch));
             }
             let Some(first) = gets.next().await? else {
-                self.windows.keep(window);
                 return Ok(());
             };
             let mut round = vec![first];

@@ -1,7 +1,7 @@
 //! The registered memory through which packs cross the fabric, and the *batches* in which they do.
 //!
-//! Each batch is one call with the client's timeout, in a task that owns only memory of the window. Each transfer has a
-//! window of its own, so none waits for another.
+//! Each batch is one call, in a task that owns only memory of the window. All transfers of a client share that memory. A
+//! transfer waits for it only while it has none, so they cannot block each other.
 
 use super::{error::WeightsError, packs::Pack};
 use crate::{
@@ -22,16 +22,15 @@ const BATCHES_MIN: usize = 4;
 const BATCHES_MAX: usize = 16;
 /// Only the pages that batches use take memory.
 const WINDOW_BYTES_MAX: usize = 256 << 20;
-/// A model keeps the windows of ended transfers up to this size, because new memory is slow to touch and to register.
-const SPARE_BYTES_MAX: usize = 2 * WINDOW_BYTES_MAX;
 
-/// The windows of one model that no transfer uses.
+/// The memory of a client's transfers. It stays while the client has a model open, because new memory is slow to touch
+/// and to register.
 #[derive(Default, Debug)]
-pub(super) struct SpareWindows(Mutex<Vec<Buffers>>);
+pub(crate) struct WindowMemory(Mutex<Option<Arc<Buffers>>>);
 
 /// The batches of one transfer that have not begun, and the memory for them.
 pub(super) struct Window {
-    memory: Buffers,
+    memory: Arc<Buffers>,
     waiting: VecDeque<Vec<Pack>>,
     batches_max: usize,
 }
@@ -39,34 +38,27 @@ pub(super) struct Window {
 /// The packs of a batch, each with a buffer of its size.
 pub(super) type Batch = Vec<(Pack, Buffer)>;
 
-impl SpareWindows {
+impl WindowMemory {
     /// A window for `packs`, which are at least one.
     pub(super) fn open(&self, shared: &Shared, packs: Vec<Pack>) -> Result<Window, FabricError> {
         let batches_max = (2 * shared.endpoints.copiers.threads()).clamp(BATCHES_MIN, BATCHES_MAX);
         let in_flight = batches_max * (BATCH_BYTES + packs.iter().map(Pack::bytes).max().unwrap_or(0));
         let needed = in_flight.min(WINDOW_BYTES_MAX).min(bytes(&packs).next_power_of_two());
-        let memory = match self.take(needed) {
-            Some(memory) => memory,
-            None => Buffers::new(&shared.endpoints, allocate(shared, needed)?),
-        };
+        let memory = self.at_least(shared, needed)?;
         let mut packs = packs.into_iter();
         let waiting = from_fn(|| next_batch(&mut packs, BATCH_BYTES)).collect();
         Ok(Window { memory, waiting, batches_max })
     }
 
-    fn take(&self, bytes: usize) -> Option<Buffers> {
-        let mut spare = self.0.lock();
-        let place = spare.iter().rposition(|memory| memory.capacity() >= bytes)?;
-        Some(spare.remove(place))
-    }
-
-    /// Keeps the window of a transfer that has succeeded. After any other end, operations may still hold its memory.
-    pub(super) fn keep(&self, window: Window) {
-        let mut spare = self.0.lock();
-        spare.push(window.memory);
-        while spare.iter().map(Buffers::capacity).sum::<usize>() > SPARE_BYTES_MAX {
-            spare.remove(0);
+    /// Grows the memory to `bytes`, or to the maximum for transfers that overlap. Earlier ones end in the old memory.
+    fn at_least(&self, shared: &Shared, bytes: usize) -> Result<Arc<Buffers>, FabricError> {
+        let mut memory = self.0.lock();
+        let is_in_use = memory.as_ref().is_some_and(|it| Arc::strong_count(it) > 1);
+        let bytes = if is_in_use { WINDOW_BYTES_MAX } else { bytes };
+        if let Some(memory) = memory.as_ref().filter(|it| it.capacity() >= bytes) {
+            return Ok(Arc::clone(memory));
         }
+        Ok(Arc::clone(memory.insert(Arc::new(Buffers::new(&shared.endpoints, allocate(shared, bytes)?)))))
     }
 }
 
@@ -83,7 +75,7 @@ impl Window {
         }
         let Some(packs) = self.waiting.front() else { return Ok(None) };
         let bytes = bytes(packs);
-        // The operation of an ended batch may not have let go of its memory yet.
+        // Other transfers may have the memory, or an operation of an ended batch.
         let mut rest = if begun == 0 { Some(self.memory.take(bytes).await?) } else { self.memory.try_take(bytes) };
         let Some(whole) = &rest else { return Ok(None) };
         whole.span().prepare();

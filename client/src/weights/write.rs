@@ -12,6 +12,12 @@ use super::{
     window::{Batch, Tasks},
 };
 use crate::{copiers::Copiers, endpoints::buffers::Buffer, error::PutError, namespace::Namespace, types::PutItem};
+use quarry_wire::limits::{HORIZON_AHEAD, QUARANTINE};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The memory of a deleted version is free again within this time, which may be longer than the client's timeout.
+const SPACE_WAIT: Duration = HORIZON_AHEAD.saturating_add(QUARANTINE);
 
 /// The slices of one rank, with their elements.
 struct Sources<'a> {
@@ -37,7 +43,7 @@ impl Model {
             return Ok(());
         }
 
-        let mut window = self.windows.open(self.namespace.shared(), packs).map_err(PutError::Fabric)?;
+        let mut window = self.window.open(self.namespace.shared(), packs).map_err(PutError::Fabric)?;
         let mut puts = Tasks::new();
         loop {
             while puts.try_next()?.is_some() {}
@@ -48,7 +54,6 @@ impl Model {
                 round.push(batch);
             }
             if round.is_empty() && puts.next().await?.is_none() {
-                self.windows.keep(window);
                 return Ok(());
             }
             sources.gather(self.copiers(), &mut round).await?;
@@ -96,6 +101,21 @@ impl Sources<'_> {
     }
 }
 
-pub(super) async fn put(namespace: Namespace, items: Vec<PutItem>) -> Result<(), WeightsError> {
-    Ok(namespace.put_many(items).await.into_iter().try_for_each(|result| result.map(drop))?)
+pub(super) async fn put(namespace: Namespace, mut items: Vec<PutItem>) -> Result<(), WeightsError> {
+    let began = Instant::now();
+    while !items.is_empty() {
+        let results = namespace.put_many(items.clone()).await;
+        let mut waiting = Vec::new();
+        for (item, result) in items.into_iter().zip(results) {
+            match result {
+                Ok(_) => {}
+                Err(PutError::NoSpace { retry_after: Some(_), .. }) if began.elapsed() < SPACE_WAIT => {
+                    waiting.push(item)
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
+        items = waiting;
+    }
+    Ok(())
 }

@@ -70,14 +70,15 @@ pub(crate) fn entries<'a>(written: impl Iterator<Item = (u32, &'a PendingPut)> +
     entries
 }
 
-/// Commits `entries`, whose frames are complete on the holders in `written`. Returns one result per entry.
-pub(crate) async fn commit(
+/// Commits `entries`, whose frames are complete on the holders in `written`. The Commit proceeds even while the
+/// returned future, which has one result per entry, is not polled.
+pub(crate) fn commit(
     session: &Arc<Session>,
     reservation: Arc<Reservation>,
     entries: Vec<v1::CommitEntry>,
     written: Vec<NodeId>,
     time: CommitTime,
-) -> Vec<AttemptResult> {
+) -> impl Future<Output = Vec<AttemptResult>> + use<> {
     let slab = Arc::clone(&reservation.slab);
     let count = entries.len();
     slab.record_commit(entries.iter().map(|entry| entry.slot));
@@ -86,13 +87,15 @@ pub(crate) async fn commit(
     if slab.queue.push(job) {
         session.tasks.spawn(run(Arc::clone(session), Arc::clone(&slab)));
     }
-    loop {
-        match timeout_at(deadline_of(&slab, time), &mut receiver).await {
-            Ok(Ok(results)) => return results,
-            Err(_) if Instant::now() < deadline_of(&slab, time) => {}
-            // The Commit may still be in flight.
-            Ok(Err(_)) | Err(_) => {
-                return vec![AttemptResult::NoReply { fault: Fault::TimedOut, maybe_logged: true }; count];
+    async move {
+        loop {
+            match timeout_at(deadline_of(&slab, time), &mut receiver).await {
+                Ok(Ok(results)) => return results,
+                Err(_) if Instant::now() < deadline_of(&slab, time) => {}
+                // The Commit may still be in flight.
+                Ok(Err(_)) | Err(_) => {
+                    return vec![AttemptResult::NoReply { fault: Fault::TimedOut, maybe_logged: true }; count];
+                }
             }
         }
     }

@@ -30,7 +30,7 @@ use tokio::time::Instant;
 
 /// Maximum size of one write, unless a single frame is larger. A part of this size is still in the CPU cache from
 /// checksumming when the provider reads it.
-const PART_BYTES: usize = 2 << 20;
+pub(crate) const PART_BYTES: usize = 2 << 20;
 /// Below this size, copying a payload is cheaper than an operation of its own.
 pub(crate) const LENT_BYTES_MIN: usize = 256 << 10;
 // `post.rs` sends smaller frames in one operation, which cannot take several lent buffers.

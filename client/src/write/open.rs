@@ -204,7 +204,10 @@ impl Opener<'_> {
             {
                 no_room = Some(self.room.record(node, statement.slots.0, it.clone()));
             } else {
-                self.endpoints.mark_failed(node);
+                // The call may have waited behind this client's own writes.
+                if why != Fault::TimedOut || !self.endpoints.is_working(node, Direction::Write) {
+                    self.endpoints.mark_failed(node);
+                }
                 last = format!("{node}: {why}");
             }
         }

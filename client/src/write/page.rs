@@ -7,7 +7,7 @@ use super::{
     Writer,
     frames::LENT_BYTES_MIN,
     pending::{Payload, PendingPut},
-    pipeline::{PutGroup, PutPipeline},
+    pipeline::PutGroup,
     pool_key::SlabPoolKey,
     slab::Reservation,
     slab_pool::{Demand, SlabPool},
@@ -91,7 +91,8 @@ impl Writer {
         };
         self.endpoints.ready(deadline.at()).await?;
         let pool = self.pools.get(self.page_pool(namespace, copies, &key, bytes));
-        let admitted = pool.throttle.admit_page(pool.key.slot_size as usize, pool.progress(), deadline).await;
+        let admitted =
+            pool.throttle.admit_patiently(pool.key.slot_size as usize, || pool.progress().last(), deadline).await;
 
         let began = Instant::now();
         let mut demand = Demand::new(&pool, 1);
@@ -102,8 +103,7 @@ impl Writer {
 
         let page = PendingPut::new(self.versions.next(), 0, key, payload, bytes as u64, PutMode::Create);
         let page = PendingPut { crc: Some(crc), ..page };
-        let pipeline = PutPipeline { overtime: Some(deadline.end()), ..self.pipeline(&pool, deadline.at()) };
-        let result = Box::pin(pipeline.run_page(reservation, page, placed)).await;
+        let result = Box::pin(self.pipeline(&pool, deadline).run_page(reservation, page, placed)).await;
 
         // The wait for the slot counts, so that each of many writers has only one page in the shard's queue.
         admitted.record(began.elapsed());
@@ -167,7 +167,7 @@ impl Writer {
             .into_iter()
             .map(|(pool, values)| PutGroup { pool: self.pools.get(pool), values, placed: None })
             .collect();
-        for (index, result) in self.run_groups(groups, deadline).await {
+        for (index, result) in self.run_groups(groups, Deadline::fixed(deadline)).await {
             created[index] = result.is_ok();
         }
         created

@@ -1,16 +1,20 @@
 //! The put pipeline for the values of one call that share a slab pool.
 //!
-//! The values that go to one slab form a *batch*, which is committed as a whole. A batch is written in *parts* of about
-//! 2 MiB, with one operation per part and copy. The stages overlap: the next part is built (`frames.rs`) while earlier
-//! ones are in flight (`post.rs`), and the next batch is written while the previous one commits. A byte budget limits
-//! the data in flight. The batches of a dealt write (`deal.rs`) are written side by side and share that budget.
+//! The values that go to one slab form a *batch*, which is written in *parts* of about 2 MiB. The stages overlap: the next
+//! part is built (`frames.rs`) while earlier ones are in flight (`post.rs`), and the next batch is written while the
+//! previous one commits. A byte budget limits the data in flight. The batches of a dealt write (`deal.rs`) are written side
+//! by side and share that budget.
+//!
+//! A batch is committed as a whole. Only a slow one commits each part once it is written, so that a deadline or the end of
+//! the grant voids no finished work.
 //!
 //! Over sockets, the parts of a large batch rotate over several connections, its *stripes*. All of them end at the
 //! slab's lane, so closing the lane fences them all (*Fenced writers*).
 
 use crate::{
-    endpoints::Endpoints,
+    endpoints::{Direction, Endpoints},
     error::PutError,
+    limits::deadline::Deadline,
     read::resolve,
     session::{
         Session,
@@ -36,7 +40,7 @@ use quarry_wire::{ids::NodeId, version::Version};
 use std::{collections::BTreeMap, ops::Range, pin::pin, sync::Arc, time::Duration};
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit},
-    time::{Instant, timeout_at},
+    time::Instant,
 };
 
 /// Maximum bytes in flight per pipeline, unless a single part is larger. More would only queue in the provider.
@@ -47,6 +51,9 @@ const STRIPED_BYTES_MIN: usize = 8 << 20;
 const PERMIT_BYTES: usize = 64;
 /// A Commit leaves `1 / RESOLVE_TIME_DIVISOR` of the remaining time for resolving an unknown outcome.
 const RESOLVE_TIME_DIVISOR: u32 = 6;
+
+/// A batch is slow once it has taken this long.
+const SLOW_AFTER: Duration = Duration::from_millis(500);
 
 const PERMITS: usize = IN_FLIGHT_BYTES / PERMIT_BYTES;
 
@@ -84,9 +91,8 @@ pub(crate) struct PutPipeline<'a> {
     pub(crate) versions: &'a VersionClock,
     pub(crate) pools: &'a Arc<SlabPools>,
     pub(crate) pool: &'a Arc<SlabPool>,
-    pub(crate) deadline: Instant,
-    /// Set if the time of writing and syncing does not count against the deadline. Nothing outlasts this instant.
-    pub(crate) overtime: Option<Instant>,
+    /// If it moves, the time of writing and syncing does not count.
+    pub(crate) deadline: &'a Deadline,
     /// Learns the time of each batch. The wait for a slab is left out: fewer puts would only make eviction slower.
     pub(crate) admitted: Option<&'a Admitted<'a>>,
 }
@@ -167,6 +173,7 @@ impl PutPipeline<'_> {
                 }
             }
             if !retries.is_empty() {
+                self.deadline.record_failure();
                 self.session.counters.retries.add(retries.len() as u64);
                 self.session.control.pause(longest).await;
                 demand = Demand::new(self.pool, retries.len());
@@ -211,7 +218,7 @@ impl PutPipeline<'_> {
             let builder = builder.expect("the semaphore is never closed");
             let began = Instant::now();
             let reserved =
-                while_driving(self.pool.reserve(self.pools, demand, self.deadline), &mut batches, drop).await;
+                while_driving(self.pool.reserve(self.pools, demand, self.deadline.at()), &mut batches, drop).await;
             self.session.counters.awaiting_slab.add(began.elapsed());
             let reservation = match reserved {
                 Ok(reservation) => reservation,
@@ -242,7 +249,17 @@ impl PutPipeline<'_> {
         let began = Instant::now();
         let slot_size = self.pool.key.slot_size as usize;
         let bytes = values.len() * slot_size;
+        let reservation = Arc::new(reservation);
+        let first_deadline = self.deadline.at();
         let mut written: Vec<WrittenPart> = Vec::new();
+        let mut commits = Vec::new();
+        let mut is_sample = bytes as u64 >= SHARE_BYTES_MIN;
+        let mut commit = |values: &mut [PendingPut], written: &mut Vec<WrittenPart>| {
+            is_sample &= written.iter().all(|(_, outcome)| outcome.is_ok());
+            // The time of writing does not count even where progress no longer moves the deadline.
+            let deadline = self.deadline.at().max(self.deadline.end().min(first_deadline + began.elapsed()));
+            commits.extend(self.commit(&reservation, values, std::mem::take(written), deadline));
+        };
         let mut parts = FuturesUnordered::new();
         let mut done = 0;
         let mut rotation = 0;
@@ -266,17 +283,31 @@ impl PutPipeline<'_> {
             }
             done += count;
             rotation += usize::from(is_striped);
+            if began.elapsed() >= SLOW_AFTER {
+                commit(values, &mut written);
+            }
         }
         // Let the next batch build while this one is in flight.
         drop((builder, placed));
         while let Some(part) = parts.next().await {
             written.push(part);
+            if began.elapsed() >= SLOW_AFTER {
+                commit(values, &mut written);
+            }
         }
-        drop(parts);
-        let is_sample = bytes as u64 >= SHARE_BYTES_MIN && written.iter().all(|(_, outcome)| outcome.is_ok());
         let sent = Instant::now();
-        let deadline = self.overtime.map_or(self.deadline, |end| end.min(self.deadline + (sent - began)));
-        self.commit(reservation, values, written, deadline).await;
+        commit(values, &mut written);
+        let slab = Arc::clone(&reservation.slab);
+        drop(parts);
+        drop(reservation);
+        for (parts, attempts) in join_all(commits).await {
+            if attempts.iter().any(AttemptResult::condemns_slab) {
+                slab.retire();
+            }
+            for (index, attempt) in parts.into_iter().flatten().zip(attempts) {
+                values[index].result = Some(Ok(attempt));
+            }
+        }
         if let Some(admitted) = self.admitted {
             admitted.record(began.elapsed());
         }
@@ -297,10 +328,11 @@ impl PutPipeline<'_> {
         let timed_out = || PutError::Deadline { last: "waiting for space in the window".to_owned() };
         let permits = u32::try_from((values.len() * slot_size / PERMIT_BYTES).min(PERMITS))
             .expect("the permit count fits in a u32");
-        let permit = timeout_at(self.deadline, Arc::clone(budget).acquire_many_owned(permits));
-        let permit = permit.await.map_err(|_| timed_out())?.expect("the semaphore is never closed");
-        let memory = timeout_at(self.deadline, frames::memory(self.window, values, slot_size, placed));
-        let memory = memory.await.map_err(|_| timed_out())??;
+        let written_at = || self.endpoints.last_progress(Direction::Write);
+        let permit = self.deadline.in_queue(Duration::ZERO, written_at, Arc::clone(budget).acquire_many_owned(permits));
+        let permit = permit.await.ok_or_else(timed_out)?.expect("the semaphore is never closed");
+        let memory = frames::memory(self.window, values, slot_size, placed);
+        let memory = self.deadline.in_queue(Duration::ZERO, written_at, memory).await.ok_or_else(timed_out)??;
         self.session.counters.awaiting_window.add(began.elapsed());
         Ok((frames::build(&self.session.counters, self.pool.key, values, memory)?, permit))
     }
@@ -316,15 +348,11 @@ impl PutPipeline<'_> {
         _permit: OwnedSemaphorePermit,
     ) -> WrittenPart {
         let slab = &reservation.slab;
-        if !slab.may_write() {
-            let last = "the grant is about to expire".to_owned();
-            return (values, Err(Ok(AttemptResult::TooFewWritten { written: 0, needed: slab.needed(), last })));
-        }
         let began = Instant::now();
         let holders = slab.holders();
         // A slow holder must leave time for a commit without it.
-        let spare = if holders.len() > slab.needed() { self.deadline - began } else { Duration::ZERO };
-        let until = self.deadline - spare / RESOLVE_TIME_DIVISOR;
+        let has_spare = holders.len() > slab.needed() && !self.deadline.is_moving();
+        let margin = if has_spare { self.deadline.left() / RESOLVE_TIME_DIVISOR } else { Duration::ZERO };
         // A single write may busy-poll, since it delays no other part or copy.
         let may_be_share = self.pools.links.paths() > 1 && frames.bytes() as u64 > SHARE_BYTES_MIN / 2;
         let alone = holders.len() == 1 && values.len() == reservation.slots.len() && !may_be_share;
@@ -336,9 +364,10 @@ impl PutPipeline<'_> {
                 slab,
                 holder,
                 stripe,
-                overtime: self.overtime,
+                deadline: self.deadline,
+                margin,
             };
-            let outcome = writer.write(slot, &frames, until, alone).await;
+            let outcome = writer.write(slot, &frames, alone).await;
             if matches!(outcome, Err(WriteFailure::LaneLost(_))) {
                 self.pools.lane_lost(holder);
             }
@@ -352,9 +381,11 @@ impl PutPipeline<'_> {
         let mut written = Vec::with_capacity(holders.len());
         let mut last = None;
         let mut local = None;
+        let mut is_too_slow = false;
         for (node, outcome) in holders.iter().map(|holder| holder.node).zip(outcomes) {
             match outcome {
                 Ok(()) => written.push(node),
+                Err(WriteFailure::TooSlow) => is_too_slow = true,
                 Err(error) => {
                     tracing::debug!(%node, %error, "a write failed");
                     slab.holder_failed(node);
@@ -365,8 +396,14 @@ impl PutPipeline<'_> {
         }
         self.session.counters.writing.add(began.elapsed());
         written.sort_unstable();
+        if is_too_slow {
+            slab.retire();
+        }
         if written.len() < slab.needed() {
             slab.retire();
+            if is_too_slow && last.is_none() {
+                return (values, Err(Ok(AttemptResult::TooSlow)));
+            }
             let last = last.unwrap_or_else(|| "no holder is left".to_owned());
             let too_few = AttemptResult::TooFewWritten { written: written.len(), needed: slab.needed(), last };
             return (values, Err(local.map_or(Ok(too_few), |error| Err(PutError::Fabric(error)))));
@@ -377,14 +414,14 @@ impl PutPipeline<'_> {
         (values, Ok(written))
     }
 
-    /// Commits the written parts, grouped by their set of holders.
-    async fn commit(
+    /// Starts to commit the written parts, grouped by their set of holders. Each future has the parts and their results.
+    fn commit(
         &self,
-        reservation: Reservation,
+        reservation: &Arc<Reservation>,
         values: &mut [PendingPut],
         written: Vec<WrittenPart>,
         deadline: Instant,
-    ) {
+    ) -> Vec<impl Future<Output = (Vec<Range<usize>>, Vec<AttemptResult>)> + use<>> {
         let mut by_holders: BTreeMap<Vec<NodeId>, Vec<Range<usize>>> = BTreeMap::new();
         for (part, outcome) in written {
             match outcome {
@@ -394,8 +431,8 @@ impl PutPipeline<'_> {
         }
         // Leave time to resolve the key if the Commit returns no outcome.
         let left = deadline.saturating_duration_since(Instant::now());
-        let time = CommitTime { deadline: deadline - left / RESOLVE_TIME_DIVISOR, overtime: self.overtime };
-        let reservation = Arc::new(reservation);
+        let overtime = if self.deadline.is_moving() { Some(self.deadline.end()) } else { None };
+        let time = CommitTime { deadline: deadline - left / RESOLVE_TIME_DIVISOR, overtime };
         let commits = by_holders.into_iter().map(|(holders, mut parts)| {
             parts.sort_unstable_by_key(|part| part.start);
             let indexes = || parts.iter().cloned().flatten();
@@ -404,17 +441,10 @@ impl PutPipeline<'_> {
                 let slot = first + u32::try_from(index).expect("slot indices fit in a u32");
                 (slot, &values[index])
             }));
-            let job = commit::commit(self.session, Arc::clone(&reservation), entries, holders, time);
+            let job = commit::commit(self.session, Arc::clone(reservation), entries, holders, time);
             async move { (parts, job.await) }
         });
-        for (parts, attempts) in join_all(commits).await {
-            if attempts.iter().any(AttemptResult::condemns_slab) {
-                reservation.slab.retire();
-            }
-            for (index, attempt) in parts.into_iter().flatten().zip(attempts) {
-                values[index].result = Some(Ok(attempt));
-            }
-        }
+        commits.collect()
     }
 
     /// Applies the retry policy to one value until it is done or needs another write.
@@ -423,8 +453,7 @@ impl PutPipeline<'_> {
         value.slots += 1;
         loop {
             // A page of an object gets no time for a retry here, because the object's writer repeats it.
-            let left =
-                if pool.terms.pages { Duration::ZERO } else { self.deadline.saturating_duration_since(Instant::now()) };
+            let left = if pool.terms.pages { Duration::ZERO } else { self.deadline.left() };
             let progress = PutProgress { own: value.version, slots: value.slots, stale: value.stale, left };
             if attempt.version_ahead().is_some_and(|refusal| self.versions.recover(refusal)) {
                 if left.is_zero() {
@@ -444,13 +473,13 @@ impl PutPipeline<'_> {
                     return Next::Retry(value, after);
                 }
                 PutStep::Retry { action: RetryAction::Resolve, .. } => {
-                    let left = self.deadline.saturating_duration_since(Instant::now());
+                    let left = self.deadline.left();
                     let current = resolve::current_version(
                         &self.session.control,
                         pool.namespace,
                         pool.shard,
                         &value.key,
-                        self.deadline,
+                        self.deadline.at(),
                     );
                     attempt = match current.await {
                         Ok(current) => AttemptResult::Resolved(current),

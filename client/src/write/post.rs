@@ -1,7 +1,7 @@
 //! Performs one write to one holder and classifies its failure.
 //!
 //! A write times out only if no write completes at its node for an attempt timeout. A large one is therefore split into
-//! operations that suit the speed of the path (`endpoints/flow.rs`).
+//! operations that suit the speed of the path (`endpoints/flow.rs`), and a retry repeats only those that have failed.
 //!
 //! A data node force-closes a lane without notice when it reassigns memory. To the writer this looks like a dead node.
 //! The writer distinguishes the two by repeating the Arm call, which returns the same reply while the grant is armed. A
@@ -14,27 +14,38 @@
 use crate::{
     endpoints::{
         Direction, Endpoints,
-        flow::{Flow, OPERATION_BYTES_MIN},
+        flow::{Failure, Flow, Transfer},
         transfer_time,
     },
-    session::{Session, retry::Fault},
+    limits::deadline::Deadline,
+    session::{
+        Session,
+        paths::Traffic,
+        retry::{self, Fault},
+    },
     write::{
-        frames::{Frames, Slice},
+        frames::{Frames, PART_BYTES, Slice},
         open,
         slab::{Armed, Slab},
         slow,
     },
 };
-use futures::{TryStreamExt as _, poll, stream::FuturesUnordered};
+use futures::poll;
 use quarry_fabric::{FabricError, OperationError, Wait};
 use quarry_proto::refusal::Refusal;
 use quarry_wire::backoff::Backoff;
-use std::{ops::Range, pin::pin, task::Poll, time::Duration};
+use std::{
+    ops::Range,
+    pin::pin,
+    sync::atomic::{AtomicBool, Ordering},
+    task::Poll,
+    time::Duration,
+};
 use tokio::time::{Instant, sleep_until};
 
 /// A holder is probed when a write stalls this long beyond its transfer time. The interval doubles up to the maximum.
 const PROBE_INTERVALS: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(1));
-/// A node may work while one of its lanes is lost, so a page's slab is probed after this long in any case.
+/// A node may work while one of its lanes is lost, so a slab is probed after this long in any case.
 const SLAB_SILENCE_MAX: Duration = Duration::from_secs(2);
 /// Timeout of the probe after a failed write.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -50,9 +61,9 @@ pub(crate) enum WriteFailure {
     /// The node was unreachable while the write was pending.
     #[error("{0}")]
     NodeUnreachable(String),
-    /// The write waited for earlier ones for too long.
-    #[error("the grant is about to expire")]
-    GrantExpiring,
+    /// The path works, but the deadline or the end of the grant has come first.
+    #[error("its link is too slow")]
+    TooSlow,
     #[error(transparent)]
     Operation(#[from] OperationError),
 }
@@ -62,8 +73,14 @@ impl WriteFailure {
     pub(crate) fn local_cause(&self) -> Option<&FabricError> {
         match self {
             Self::Operation(error) => error.local_cause(),
-            Self::LaneLost(_) | Self::NodeUnreachable(_) | Self::GrantExpiring => None,
+            Self::LaneLost(_) | Self::NodeUnreachable(_) | Self::TooSlow => None,
         }
+    }
+}
+
+impl Failure for WriteFailure {
+    fn is_timeout(&self) -> bool {
+        matches!(self, Self::Operation(error) if error.is_timeout())
     }
 }
 
@@ -85,99 +102,58 @@ pub(crate) struct HolderWriter<'a> {
     pub(crate) slab: &'a Slab,
     pub(crate) holder: &'a Armed,
     pub(crate) stripe: usize,
-    /// Up to when the write may outlast its deadline, as long as the node completes writes.
-    pub(crate) overtime: Option<Instant>,
+    /// If it moves, the write goes on for as long as the node completes writes.
+    pub(crate) deadline: &'a Deadline,
+    /// The time that the write leaves before the deadline.
+    pub(crate) margin: Duration,
+}
+
+/// The frames of one write, and their place.
+struct Write<'a> {
+    slot: u32,
+    frames: &'a Frames,
+    /// Whether it polls for its completion, see [`Wait::spinning_until`].
+    is_alone: bool,
+    flow: &'a Flow,
+    has_begun: AtomicBool,
 }
 
 impl HolderWriter<'_> {
-    /// Writes `frames`, starting at `slot`, and marks the node as failed if it is at fault. A write that runs `alone`
-    /// polls for its completion, see [`Wait::spinning_until`].
-    pub(crate) async fn write(
-        self,
-        slot: u32,
-        frames: &Frames,
-        until: Instant,
-        alone: bool,
-    ) -> Result<(), WriteFailure> {
+    /// Writes `frames`, starting at `slot`, and marks the node as failed if it is at fault.
+    pub(crate) async fn write(self, slot: u32, frames: &Frames, is_alone: bool) -> Result<(), WriteFailure> {
+        let flow = &self.endpoints.flow(self.holder.node, self.holder.rail, Direction::Write);
+        let write = Write { slot, frames, is_alone, flow, has_begun: AtomicBool::new(false) };
         tokio::select! {
             biased;
-            written = self.write_parts(slot, frames, until, alone) => written,
+            written = self.write_and_repeat(&write) => written,
             never = self.session.control.paths.pace_write(self.holder.node, transfer_time(frames.bytes())) => never,
         }
     }
 
-    async fn write_parts(self, slot: u32, frames: &Frames, until: Instant, alone: bool) -> Result<(), WriteFailure> {
-        if frames.bytes() < OPERATION_BYTES_MIN {
-            return self.operation(None, (slot, 0..frames.bytes()), frames, until, alone).await;
-        }
-        let flow = self.endpoints.flow(self.holder.node, self.holder.rail, Direction::Write);
-        let parts = Vec::from_iter(frames.segments().flat_map(|segment| flow.split(segment)));
-        if let [whole] = &parts[..] {
-            return self.operation(Some(&flow), (slot, whole.clone()), frames, until, alone).await;
-        }
-        let write = |part| self.operation(Some(&flow), (slot, part), frames, until, false);
-        parts.into_iter().map(write).collect::<FuturesUnordered<_>>().try_collect().await
+    /// When the write ends unless it advances.
+    fn until(self) -> Instant {
+        self.deadline.at() - self.margin
     }
 
-    /// Writes a range of `frames`, which start at a slot, with one operation.
-    async fn operation(
-        self,
-        flow: Option<&Flow>,
-        (slot, range): (u32, Range<usize>),
-        frames: &Frames,
-        until: Instant,
-        alone: bool,
-    ) -> Result<(), WriteFailure> {
-        let Self { session, endpoints, slab, holder, stripe, overtime } = self;
-        let mut target = slab.target(holder, slot, stripe);
-        target.at += range.start as u64;
-        let bytes = range.len();
-        let Slice { pieces, lent } = frames.slice(range);
-        let transfer = transfer_time(bytes);
-        let began = Instant::now();
-        let end = overtime.unwrap_or(until);
-        let wait = if alone { Wait::spinning_until(end) } else { Wait::until(end) };
-        let wait = wait.or_stalled_for(session.options.attempt_timeout.saturating_add(transfer).min(until - began));
-        // Pages wait behind each other by design, and have no budget that a late probe could cost.
-        let shared_probes = if overtime.is_some() { flow } else { None };
+    /// When it ends in any case.
+    fn end(self) -> Instant {
+        self.deadline.end() - self.margin
+    }
+
+    async fn write_and_repeat(self, write: &Write<'_>) -> Result<(), WriteFailure> {
+        let Self { session, endpoints, slab, holder, deadline, .. } = self;
+        let (began, end) = (Instant::now(), self.end());
+        let mut transfer = write.flow.transfer(write.frames.segments());
+        let mut wait = self.wait(write);
         let mut repeated = false;
         loop {
-            let admitted = match flow {
-                Some(flow) => Some(flow.admit(bytes, end).await),
-                None => None,
-            };
-            if admitted.is_some() && !slab.may_write() {
-                return Err(WriteFailure::GrantExpiring);
-            }
-            slab.begin_write(holder.node);
-            let outcome = {
-                let mut write = pin!(endpoints.write(&target, pieces.as_ref(), lent.as_ref(), bytes, wait));
-                // A spinning write ends in its first poll. It needs no timer, which would wake the runtime's thread.
-                if let Poll::Ready(written) = poll!(&mut write) {
-                    written.map_err(WriteFailure::from)
-                } else {
-                    tokio::select! {
-                        biased;
-                        () = slab.lost(holder.node) => Err(WriteFailure::LaneLost("detected by another write".to_owned())),
-                        why = watch(session, slab, holder, shared_probes, transfer, end) => Err(why),
-                        // Poll the write last: its internal retries can exhaust the task's scheduling budget.
-                        written = write => written.map_err(WriteFailure::from),
+            let error = match self.attempt(write, &mut transfer, wait).await {
+                Ok(()) => return Ok(()),
+                Err(WriteFailure::TooSlow) => {
+                    if !write.has_begun.load(Ordering::Relaxed) {
+                        deadline.follow(&write.flow.activity);
                     }
-                }
-            };
-            let is_late = match (admitted, &outcome) {
-                (Some(admitted), Ok(())) => admitted.end(None),
-                (Some(admitted), Err(WriteFailure::Operation(error))) => admitted.end(Some(error)),
-                _ => false,
-            };
-            // Later values then go to a new slab, which avoids the slow node.
-            if is_late && slow::nodes(session, endpoints).contains(&holder.node) {
-                slab.retire();
-            }
-            let error = match outcome {
-                Ok(()) => {
-                    slab.finish_write(holder.node);
-                    return Ok(());
+                    return Err(WriteFailure::TooSlow);
                 }
                 Err(error) => error,
             };
@@ -189,9 +165,20 @@ impl HolderWriter<'_> {
                 slab.lane_lost(&|it| it == holder);
                 return Err(WriteFailure::LaneLost("its rail has failed".to_owned()));
             }
+            if self.is_interruption(&error) {
+                deadline.follow(&write.flow.activity);
+                if Instant::now() + retry::pause(0) >= end {
+                    return Err(WriteFailure::TooSlow);
+                }
+                if Instant::now() < self.until() {
+                    session.control.pause(retry::pause(0)).await;
+                    wait = self.wait(write);
+                    continue;
+                }
+            }
             let has_moved =
                 || endpoints.last_completion(holder.node, holder.rail, Direction::Write).is_some_and(|at| at > began);
-            if Instant::now() >= end && has_moved() && session.control.paths.limits().is_none() {
+            if Instant::now() >= end && has_moved() && !session.skips_silent_nodes() {
                 // The deadline was too short for this path, which is slow but works, so the node has not failed. Only a
                 // client with a silence limit goes on to count this against the node.
                 return Err(error);
@@ -222,7 +209,7 @@ impl HolderWriter<'_> {
                 (error, _) if error.local_cause().is_some() => return Err(error),
                 // Waiting for space may have left the write too little time. The next Arm finds a stalled node.
                 (error, _)
-                    if Instant::now() >= until
+                    if Instant::now() >= self.until()
                         && session.counters.has_waited_for_space(session.options.attempt_timeout) =>
                 {
                     return Err(error);
@@ -234,32 +221,99 @@ impl HolderWriter<'_> {
             }
         }
     }
+
+    /// All operations of an attempt time out together, however long each has waited for its turn.
+    fn wait(self, write: &Write<'_>) -> Wait {
+        let stall = self.session.options.attempt_timeout.saturating_add(operation_time(write.frames));
+        let excused = if self.session.skips_silent_nodes() { Duration::ZERO } else { self.deadline.silence_max() };
+        Wait::until(self.end()).or_stalled_for(stall.min(self.until() - Instant::now())).excusing(excused)
+    }
+
+    /// Whether a timeout, of this write or another, has ended operations on a path that works.
+    fn is_interruption(self, error: &WriteFailure) -> bool {
+        use OperationError::{Closed, Deadline, NotStarted};
+        let node = self.holder.node;
+        matches!(error, WriteFailure::Operation(Deadline | NotStarted | Closed))
+            && self.endpoints.is_working(node, Direction::Write)
+            && !self.session.control.paths.skips(node, Traffic::Transfer(Direction::Write))
+            && !self.session.is_closing()
+    }
+
+    /// Sends what is missing, and watches the holder meanwhile.
+    async fn attempt(self, write: &Write<'_>, transfer: &mut Transfer<'_>, wait: Wait) -> Result<(), WriteFailure> {
+        let mut send = pin!(transfer.attempt(self.end(), |range| self.operate(write, range, wait)));
+        // A spinning write ends in its first poll. It needs no timer, which would wake the runtime's thread.
+        let outcome = if let Poll::Ready(written) = poll!(&mut send) {
+            written
+        } else {
+            tokio::select! {
+                biased;
+                () = self.slab.lost(self.holder.node) => Err(WriteFailure::LaneLost("detected by another write".to_owned())),
+                why = watch(self, write) => Err(why),
+                // Poll the write last: its internal retries can exhaust the task's scheduling budget.
+                written = send => written,
+            }
+        };
+        // Later values then go to a new slab, which avoids the slow node.
+        let is_late = write.flow.pace().is_some_and(|pace| pace.late_at.is_some());
+        if is_late && slow::nodes(self.session, self.endpoints).contains(&self.holder.node) {
+            self.slab.retire();
+        }
+        outcome
+    }
+
+    /// Writes a range of the frames with one operation.
+    async fn operate(self, write: &Write<'_>, range: Range<usize>, wait: Wait) -> Result<(), WriteFailure> {
+        let Self { endpoints, slab, holder, stripe, deadline, .. } = self;
+        let (bytes, whole_bytes) = (range.len(), write.frames.bytes());
+        let pace = write.flow.slow_pace();
+        // The end of the grant would void all that a write has sent, so it must not begin too late.
+        let is_first = !write.has_begun.load(Ordering::Relaxed);
+        let needed = pace.filter(|_| is_first).map(|per_mib| per_mib.mul_f64(whole_bytes as f64 / f64::from(1 << 20)));
+        if !slab.may_write_for(needed.unwrap_or_default()) {
+            return Err(WriteFailure::TooSlow);
+        }
+        write.has_begun.store(true, Ordering::Relaxed);
+
+        // On a slow path, further connections would only add to the losses.
+        let mut target = slab.target(holder, write.slot, if pace.is_some() { 0 } else { stripe }, whole_bytes);
+        target.at += range.start as u64;
+        let Slice { pieces, lent } = write.frames.slice(range);
+        let wait = if write.is_alone && bytes == whole_bytes { wait.spinning() } else { wait };
+        slab.begin_write(holder.node);
+        endpoints.write(&target, pieces.as_ref(), lent.as_ref(), bytes, wait).await?;
+        slab.finish_write(holder.node);
+        if deadline.is_moving() {
+            deadline.record_progress();
+        }
+        Ok(())
+    }
+}
+
+/// How long one operation of `frames` may take on a fast path.
+fn operation_time(frames: &Frames) -> Duration {
+    transfer_time(frames.bytes().min(2 * PART_BYTES))
 }
 
 /// Probes the holder whenever it has been quiet for too long. Returns only if the write must be abandoned.
-///
-/// With a `flow`, the writes and probes of the node's other slabs also end a silence.
-async fn watch(
-    session: &Session,
-    slab: &Slab,
-    holder: &Armed,
-    flow: Option<&Flow>,
-    transfer: Duration,
-    until: Instant,
-) -> WriteFailure {
+async fn watch(writer: HolderWriter<'_>, &Write { frames, flow, .. }: &Write<'_>) -> WriteFailure {
+    let HolderWriter { session, slab, holder, deadline, .. } = writer;
+    let transfer = operation_time(frames);
     let begun = Instant::now();
     let mut interval = PROBE_INTERVALS.first;
     let mut failed_probes = 0;
     loop {
         let quiet_since = slab.last_contact(holder.node).unwrap_or(begun).max(begun);
         let mut probe_at = quiet_since + interval + transfer;
-        if let Some(flow) = flow
-            && failed_probes == 0
-        {
-            let contact = flow.activity.last_completion().max(flow.probes.last_completion());
-            let usual = flow.pace().map_or(Duration::ZERO, |pace| pace.per_mib);
-            let due = contact.unwrap_or(begun).max(begun) + interval + transfer + usual;
-            probe_at = probe_at.max(due.min(quiet_since + SLAB_SILENCE_MAX));
+        if failed_probes == 0 {
+            let mut due = flow.activity.excused_until().filter(|_| !session.skips_silent_nodes());
+            // Pages wait behind each other by design, and have no budget that a late probe could cost. The writes and
+            // probes of the node's other slabs therefore also end their silence.
+            if deadline.is_moving() {
+                let contact = flow.activity.last_completion().max(flow.probes.last_completion());
+                due = due.max(Some(contact.unwrap_or(begun).max(begun) + interval + transfer));
+            }
+            probe_at = probe_at.max(due.unwrap_or(begun).min(quiet_since + SLAB_SILENCE_MAX));
         }
         if Instant::now() < probe_at {
             sleep_until(probe_at).await;
@@ -267,11 +321,12 @@ async fn watch(
         }
 
         slab.record_contact(holder.node);
-        if let Some(flow) = flow {
-            flow.probes.record();
-        }
-        match probe(session, slab, holder, until).await {
+        flow.probes.record();
+        let sent = Instant::now();
+        match probe(session, slab, holder, writer.end()).await {
             ArmStatus::Lost(why) => return WriteFailure::LaneLost(why),
+            // Behind a full link, no new connection may be made either.
+            ArmStatus::Unreachable(_) if flow.activity.last_completion() > Some(sent) => failed_probes = 0,
             ArmStatus::Unreachable(why) => {
                 failed_probes += 1;
                 if failed_probes >= FAILED_PROBES_MAX {

@@ -176,9 +176,9 @@ impl Slab {
         !state.retired && !state.fill.is_full() && Instant::now() < self.write_until
     }
 
-    /// Whether a write may begin now.
-    pub(crate) fn may_write(&self) -> bool {
-        Instant::now() < self.write_until
+    /// Whether a write that takes `time` may begin now. A new slab takes any write, because no other would do better.
+    pub(crate) fn may_write_for(&self, time: Duration) -> bool {
+        Instant::now() + time.min(self.grant().ttl * 2 / 3) < self.write_until
     }
 
     /// Slots that can still be handed out.
@@ -285,8 +285,8 @@ impl Slab {
         self.state.lock().last_contact.get(&node).copied()
     }
 
-    /// The remote location of `slot` on `holder`, reached through `stripe`.
-    pub(crate) fn target<'a>(&self, holder: &'a Armed, slot: u32, stripe: usize) -> Target<'a> {
+    /// The remote location of `slot` on `holder`, reached through `stripe`, for a write of `whole_bytes`.
+    pub(crate) fn target<'a>(&self, holder: &'a Armed, slot: u32, stripe: usize, whole_bytes: usize) -> Target<'a> {
         Target {
             node: holder.node,
             address: &holder.lane,
@@ -295,6 +295,7 @@ impl Slab {
             key: holder.key,
             rail: holder.rail,
             stripe,
+            whole_bytes,
         }
     }
 

@@ -86,12 +86,18 @@ impl Throttle {
         if is_stuck { Some(self.start(self.limiter.begin(bytes), target)) } else { None }
     }
 
-    /// Waits until a page of `bytes` may start. A repeated one has had its turn.
-    pub(crate) async fn admit_page(&self, bytes: usize, progress: &PoolProgress, deadline: &Deadline) -> Admitted<'_> {
+    /// Waits until a page or weights of `bytes` may start, for as long as the work ahead advances. A repeated put has had
+    /// its turn.
+    pub(crate) async fn admit_patiently(
+        &self,
+        bytes: usize,
+        advanced_at: impl Fn() -> Option<Instant>,
+        deadline: &Deadline,
+    ) -> Admitted<'_> {
         let mut share = None;
         if !deadline.has_failed() {
             let margin = deadline.left() / TIMEOUT_PARTS;
-            share = deadline.in_queue(margin, || progress.last(), self.limiter.admit(bytes)).await;
+            share = deadline.in_queue(margin, advanced_at, self.limiter.admit(bytes)).await;
         }
         self.start(share.unwrap_or_else(|| self.limiter.begin(bytes)), TARGET_MAX)
     }
@@ -181,7 +187,7 @@ mod tests {
         let (pool, began) = (Pool::new(), Instant::now());
         let put = async |_| {
             let deadline = page_deadline();
-            pool.store(pool.throttle.admit_page(4 * MIB, &pool.progress, &deadline).await).await;
+            pool.store(pool.throttle.admit_patiently(4 * MIB, || pool.progress.last(), &deadline).await).await;
             assert!(Instant::now() + TIMEOUT / 2 < deadline.at());
         };
         join_all((0..150).map(put)).await;
@@ -197,7 +203,7 @@ mod tests {
             biased;
             pool.throttle.admit_values(MIB, &pool.progress, deadline),
             pool.throttle.admit_values(MIB, &pool.progress, deadline),
-            pool.throttle.admit_page(MIB, &pool.progress, &of_page),
+            pool.throttle.admit_patiently(MIB, || pool.progress.last(), &of_page),
         );
         assert!(value.is_some() && second.is_none() && Instant::now() < deadline && of_page.at() == deadline);
     }

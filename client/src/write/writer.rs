@@ -14,9 +14,10 @@ use super::{
 use crate::{
     checksum::SharedSum,
     copiers::Copiers,
-    endpoints::Endpoints,
+    endpoints::{Direction, Endpoints},
     error::PutError,
     gather::Gather,
+    limits::deadline::{Deadline, Timeout},
     read::resolve::cache::Cache,
     session::{Session, calls::Scope},
     types::{PutItem, PutMode},
@@ -27,7 +28,7 @@ use parking_lot::Mutex;
 use quarry_fabric::{Pool, SoleSpan, Span};
 use quarry_wire::{ids::NamespaceId, key::Key, version::Version};
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
-use tokio::{task::JoinSet, time::Instant};
+use tokio::task::JoinSet;
 
 /// One value to write.
 #[derive(Clone, Debug)]
@@ -121,8 +122,9 @@ impl Writer {
         namespace: NamespaceId,
         terms: Terms,
         items: Vec<Put>,
+        timeout: Timeout,
     ) -> BoxFuture<'_, Vec<Result<Version, PutError>>> {
-        Box::pin(self.put_given(namespace, terms, items))
+        Box::pin(self.put_given(namespace, terms, items, timeout))
     }
 
     async fn put_given(
@@ -130,9 +132,10 @@ impl Writer {
         namespace: NamespaceId,
         terms: Terms,
         items: Vec<Put>,
+        timeout: Timeout,
     ) -> Vec<Result<Version, PutError>> {
         let count = items.len();
-        let deadline = match self.session.deadline() {
+        let deadline = match self.session.deadline_for(timeout) {
             Ok(deadline) => deadline,
             Err(error) => return (0..count).map(|_| Err(PutError::from(error.clone()))).collect(),
         };
@@ -183,7 +186,7 @@ impl Writer {
         frames: Vec<(Key, Range<usize>)>,
         mode: PutMode,
     ) -> Vec<Result<Version, PutError>> {
-        let deadline = match self.session.deadline() {
+        let deadline = match self.session.deadline_for(Timeout::WholeCall) {
             Ok(deadline) => deadline,
             Err(error) => return frames.iter().map(|_| Err(PutError::from(error.clone()))).collect(),
         };
@@ -220,9 +223,9 @@ impl Writer {
         namespace: NamespaceId,
         keys: &[Key],
         groups: Vec<PutGroup>,
-        deadline: Instant,
+        deadline: Deadline,
     ) -> Outcomes {
-        if let Err(error) = self.endpoints.ready(deadline).await {
+        if let Err(error) = self.endpoints.ready(deadline.at()).await {
             let error = PutError::from(error);
             let values = groups.iter().flat_map(|group| &group.values);
             return values.map(|value| (value.index, Err(error.clone()))).collect();
@@ -236,14 +239,16 @@ impl Writer {
     }
 
     /// Runs each group in its own task to use all CPUs; a single group runs inline. Cancellation aborts all tasks.
-    pub(super) async fn run_groups(self: &Arc<Self>, mut groups: Vec<PutGroup>, deadline: Instant) -> Outcomes {
+    pub(super) async fn run_groups(self: &Arc<Self>, mut groups: Vec<PutGroup>, deadline: Deadline) -> Outcomes {
         if groups.len() == 1 {
             let group = groups.pop().expect("the length is one");
-            return Box::pin(Arc::clone(self).run_group(group, deadline)).await;
+            return Box::pin(Arc::clone(self).run_group(group, &deadline)).await;
         }
         let mut tasks = JoinSet::new();
+        let deadline = Arc::new(deadline);
         for group in groups {
-            tasks.spawn(Scope::current().run(Arc::clone(self).run_group(group, deadline)));
+            let (this, deadline) = (Arc::clone(self), Arc::clone(&deadline));
+            tasks.spawn(Scope::current().run(async move { this.run_group(group, &deadline).await }));
         }
         let mut outcomes = Vec::new();
         while let Some(group) = tasks.join_next().await {
@@ -257,14 +262,20 @@ impl Writer {
     }
 
     /// Writes one group. If a restore changes the shard count meanwhile, its unwritten values form new groups.
-    async fn run_group(self: Arc<Self>, mut group: PutGroup, deadline: Instant) -> Outcomes {
+    async fn run_group(self: Arc<Self>, mut group: PutGroup, deadline: &Deadline) -> Outcomes {
         // Values in reserved memory must not wait, because the puts ahead may need that memory. A client with a silence
         // limit is a block client, which has a window of its own.
         let first_pool = Arc::clone(&group.pool);
         let mut admitted = None;
-        if group.placed.is_none() && self.session.control.paths.limits().is_none() {
+        if group.placed.is_none() && !self.session.skips_silent_nodes() {
             let bytes = group.values.len() * first_pool.key.slot_size as usize;
-            admitted = first_pool.throttle.admit_values(bytes, first_pool.progress(), deadline).await;
+            let (throttle, progress) = (&first_pool.throttle, first_pool.progress());
+            admitted = if deadline.is_moving() {
+                let advanced_at = || progress.last().max(self.endpoints.last_progress(Direction::Write));
+                Some(throttle.admit_patiently(bytes, advanced_at, deadline).await)
+            } else {
+                throttle.admit_values(bytes, progress, deadline.at()).await
+            };
             if admitted.is_none() {
                 let error = first_pool.why_shed(&self.session);
                 return group.values.iter().map(|value| (value.index, Err(error.clone()))).collect();
@@ -284,10 +295,9 @@ impl Writer {
         }
     }
 
-    /// A pipeline with a hard deadline.
-    pub(super) fn pipeline<'a>(&'a self, pool: &'a Arc<SlabPool>, deadline: Instant) -> PutPipeline<'a> {
+    pub(super) fn pipeline<'a>(&'a self, pool: &'a Arc<SlabPool>, deadline: &'a Deadline) -> PutPipeline<'a> {
         let Self { session, endpoints, window, versions, pools, .. } = self;
-        PutPipeline { session, endpoints, window, versions, pools, pool, deadline, overtime: None, admitted: None }
+        PutPipeline { session, endpoints, window, versions, pools, pool, deadline, admitted: None }
     }
 }
 

@@ -12,11 +12,13 @@ pub struct Activity {
     created: Instant,
     /// Nanoseconds from `created` to the last success, plus one. Zero before the first.
     last: AtomicU64,
+    /// Likewise, the end of the silence that is excused.
+    excused: AtomicU64,
 }
 
 impl Default for Activity {
     fn default() -> Self {
-        Self { created: Instant::now(), last: AtomicU64::new(0) }
+        Self { created: Instant::now(), last: AtomicU64::new(0), excused: AtomicU64::new(0) }
     }
 }
 
@@ -24,13 +26,32 @@ impl Activity {
     /// The time of the last success, if there was one.
     #[must_use]
     pub fn last_completion(&self) -> Option<Instant> {
-        let nanos = self.last.load(Ordering::Relaxed).checked_sub(1)?;
-        Some(self.created + Duration::from_nanos(nanos))
+        self.load(&self.last)
     }
 
     /// Records a success. Endpoints do so themselves; other queues call this to use [`Wait::run`](crate::Wait::run).
     pub fn record(&self) {
-        let nanos = u64::try_from(self.created.elapsed().as_nanos() + 1).unwrap_or(u64::MAX);
-        self.last.fetch_max(nanos, Ordering::Relaxed);
+        self.raise(&self.last, Instant::now());
+    }
+
+    /// Declares a silence up to `until` normal for this path. Only the [waits that allow it](crate::Wait::excusing) go on.
+    pub fn excuse(&self, until: Instant) {
+        self.raise(&self.excused, until);
+    }
+
+    /// The latest instant that [`excuse`](Self::excuse) was given.
+    #[must_use]
+    pub fn excused_until(&self) -> Option<Instant> {
+        self.load(&self.excused)
+    }
+
+    fn load(&self, instant: &AtomicU64) -> Option<Instant> {
+        let nanos = instant.load(Ordering::Relaxed).checked_sub(1)?;
+        Some(self.created + Duration::from_nanos(nanos))
+    }
+
+    fn raise(&self, instant: &AtomicU64, to: Instant) {
+        let nanos = u64::try_from((to - self.created).as_nanos() + 1).unwrap_or(u64::MAX);
+        instant.fetch_max(nanos, Ordering::Relaxed);
     }
 }

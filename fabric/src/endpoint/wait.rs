@@ -11,6 +11,8 @@ pub struct Wait {
     deadline: Instant,
     /// When the wait began, and how long it may last without a success.
     stall: Option<(Instant, Duration)>,
+    /// The longest silence that [`Activity::excuse`] can excuse.
+    excused_max: Duration,
     pub(crate) spins: bool,
     /// Ends the operation unstarted once its peer has been connecting for this long and the endpoint is idle.
     pub(crate) handshake: Option<Duration>,
@@ -20,7 +22,7 @@ impl Wait {
     /// Sleeps until the operation ends or `deadline` passes. An [`Instant`] converts to this.
     #[must_use]
     pub fn until(deadline: Instant) -> Self {
-        Self { deadline, stall: None, spins: false, handshake: None }
+        Self { deadline, stall: None, excused_max: Duration::ZERO, spins: false, handshake: None }
     }
 
     /// Polls for the completion for [`EndpointConfig::spin`](crate::EndpointConfig::spin), then sleeps. This saves two
@@ -31,7 +33,13 @@ impl Wait {
     /// flight, and rarely spins after recent spins failed.
     #[must_use]
     pub fn spinning_until(deadline: Instant) -> Self {
-        Self { deadline, stall: None, spins: true, handshake: None }
+        Self::until(deadline).spinning()
+    }
+
+    /// This wait, but [spinning](Self::spinning_until).
+    #[must_use]
+    pub fn spinning(self) -> Self {
+        Self { spins: true, ..self }
     }
 
     /// Also ends the operation once no operation has succeeded for `limit`, counted from now at the earliest.
@@ -41,6 +49,13 @@ impl Wait {
     #[must_use]
     pub fn or_stalled_for(self, limit: Duration) -> Self {
         Self { stall: Some((Instant::now(), limit)), ..self }
+    }
+
+    /// Lets a silence outlast the limit of [`or_stalled_for`](Self::or_stalled_for) while it is
+    /// [excused](Activity::excuse), up to a length of `longest`.
+    #[must_use]
+    pub fn excusing(self, longest: Duration) -> Self {
+        Self { excused_max: longest, ..self }
     }
 
     /// Counts the limit of [`or_stalled_for`](Self::or_stalled_for) from now, for an attempt on another path.
@@ -57,6 +72,8 @@ impl Wait {
     pub(crate) fn end(&self, activity: &Activity) -> Instant {
         let Some((began, limit)) = self.stall else { return self.deadline };
         let quiet_since = activity.last_completion().map_or(began, |last| last.max(began));
+        let excused = activity.excused_until().map_or(Duration::ZERO, |until| until - quiet_since);
+        let limit = limit.max(excused.min(self.excused_max));
         quiet_since.checked_add(limit).map_or(self.deadline, |end| end.min(self.deadline))
     }
 
@@ -112,5 +129,14 @@ mod tests {
         assert_eq!(seconds_waited(60, 0).await, 3);
         assert_eq!(seconds_waited(60, 10).await, 13);
         assert_eq!(seconds_waited(8, 10).await, 8);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_excuse_extends_only_a_wait_that_allows_it() {
+        let (began, activity) = (Instant::now(), Activity::default());
+        activity.excuse(began + 5 * SECOND);
+        let wait = Wait::until(began + 60 * SECOND).or_stalled_for(3 * SECOND);
+        let seconds = |longest| (wait.excusing(longest * SECOND).end(&activity) - began).as_secs();
+        assert_eq!([0, 4, 9].map(seconds), [3, 4, 5]);
     }
 }

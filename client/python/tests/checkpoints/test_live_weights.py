@@ -165,8 +165,8 @@ def test_only_the_last_two_versions_and_the_held_ones_stay(client: Client, polic
 
 def test_a_publish_beyond_the_quota_leaves_nothing_behind(client: Client, policy: Weights, models: str) -> None:
     kept = policy.publish(state(0), step=0)
-    needed_mib = 5 * client.namespace(models).copies * 64
-    with pytest.raises(NoSpaceError, match=f"no space in .*quota.* five versions .* {needed_mib} MiB"):
+    needed_mib = client.namespace(models).copies * (8 * 64 + 32)
+    with pytest.raises(NoSpaceError, match=f"no space in .*quota.* A quota of {needed_mib} MiB suffices"):
         policy.publish({"w": torch.zeros(4096, 4096)}, step=1, force=True)
     assert policy.versions() == [kept]
     policy.publish(state(2), step=2)

@@ -12,18 +12,18 @@
 
 use crate::{
     checksum::{self, Sum},
-    endpoints::{LocalSource, Transport, transfer_time},
+    endpoints::{Direction, LocalSource, Transport},
     read::{
         check::{CopyError, Expected},
         fetch::{
-            Fetcher,
+            Call, Fetcher,
             hedge::Overdue,
             mapped::{self, Destination, FrameCopy},
-            parts::{Part, Parts},
+            parts::Parts,
             plan::{Frame, Plan, RUN_BYTES, Run, Trouble, plan_hedge},
+            post::Posting,
             records::FailedRegions,
             schedule::{ReadPermit, Schedule},
-            source::ReadError,
             stripes::STRIPED_BYTES_MIN,
         },
         payload_target::PayloadTarget,
@@ -33,20 +33,16 @@ use crate::{
     },
 };
 use bytes::Bytes;
-use futures::{
-    StreamExt as _,
-    future::{BoxFuture, join_all},
-    stream::FuturesUnordered,
-};
+use futures::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use parking_lot::Mutex;
-use quarry_fabric::{Span, Wait};
+use quarry_fabric::Span;
 use quarry_wire::{
     frame::HEADER_BYTES_MAX,
-    ids::{NamespaceId, NodeId, RegionId},
+    ids::{NodeId, RegionId},
 };
 use std::{
     future::pending,
-    iter::{from_fn, once},
+    iter::from_fn,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -55,44 +51,37 @@ use std::{
 };
 use tokio::{
     task::yield_now,
-    time::{Instant, sleep, sleep_until, timeout_at},
+    time::{Instant, sleep, sleep_until},
 };
 
-/// How long a node may complete no read, excluding one transfer time, when another copy is available.
-const FAILOVER_TIMEOUT: Duration = Duration::from_millis(750);
+/// A hedge over a slow path must promise this many times the speed, because it starts from the first byte.
+const HEDGE_GAIN_MIN: u32 = 4;
 
-/// What a plan shares with its hedges. No lock is held across an await.
+/// What a plan shares with its hedges. Only `renewing` is held across an await.
 pub(crate) struct Batch<'a> {
     pub(crate) fetcher: &'a Fetcher,
-    pub(crate) namespace: NamespaceId,
-    pub(crate) deadline: Instant,
+    pub(crate) call: Call<'a>,
     /// Whether journals can supply the values that memory does not.
     pub(crate) has_journals: bool,
     pub(crate) gets: Mutex<&'a mut [PendingGet]>,
     /// Regions in which a read failed.
     pub(crate) failed: Mutex<&'a mut FailedRegions>,
+    /// Held during a renewal of the leases.
+    pub(crate) renewing: tokio::sync::Mutex<()>,
 }
 
 /// The execution of one plan.
 pub(crate) struct Execution<'e, 'a> {
-    batch: &'e Batch<'a>,
-    plan: &'e Plan,
+    pub(super) batch: &'e Batch<'a>,
+    pub(super) plan: &'e Plan,
     /// For each region of the plan, its read source or the reason why it has none.
-    sources: Vec<Result<Transport, CopyError>>,
+    pub(super) sources: Vec<Result<Transport, CopyError>>,
     /// A hedge is not hedged again.
     is_hedge: bool,
     /// The nodes whose reads have lost to a hedge.
     late: Mutex<Vec<NodeId>>,
     /// The nodes at which a read has timed out.
-    stalled: Mutex<Vec<NodeId>>,
-}
-
-/// How one read is posted.
-#[derive(Clone, Copy)]
-struct Posting {
-    /// Selects the rail and the stripe.
-    slot: usize,
-    wait: fn(Instant) -> Wait,
+    pub(super) stalled: Mutex<Vec<NodeId>>,
 }
 
 /// Which read supplied the values of a run.
@@ -112,7 +101,7 @@ impl<'e, 'a> Execution<'e, 'a> {
             let unreachable = |last: &str| CopyError::Unreachable { node: region.node, last: last.to_owned() };
             let record = session.control.view().read().record(region, incarnation).cloned();
             let record = record.ok_or_else(|| unreachable("the region incarnation that held the copy is gone"))?;
-            let source = endpoints.transport(batch.namespace, &record, bytes).and_then(|mut transport| {
+            let source = endpoints.transport(batch.call.namespace, &record, bytes).and_then(|mut transport| {
                 if let Some(source) = transport.fabric_mut()
                     && bytes >= STRIPED_BYTES_MIN
                     && plan.runs.len() > 1
@@ -134,7 +123,7 @@ impl<'e, 'a> Execution<'e, 'a> {
         if let [run] = &self.plan.runs[..]
             && !self.is_hedge
         {
-            self.execute(run, &mut None, Posting { slot: 0, wait: Wait::spinning_until }, Duration::ZERO).await;
+            self.execute(run, &mut None, Posting { slot: 0, is_alone: true }).await;
             return;
         }
         let runs = self.plan.runs.iter().map(|run| (self.node(run), run.bytes));
@@ -168,26 +157,24 @@ impl<'e, 'a> Execution<'e, 'a> {
         let mut next = Some(first);
         while let Some(permit) = next {
             let began = Instant::now();
-            let posting = Posting { slot: permit.slot, wait: Wait::until };
-            // A run whose lease would end within `latency` gives that lease up. A hedge must not, because the first
-            // read may still finish in time.
-            let latency = if self.is_hedge { Duration::ZERO } else { permit.latency };
-            let was_read = self.execute(&self.plan.runs[permit.run], &mut window, posting, latency).await;
+            let posting = Posting { slot: permit.slot, is_alone: false };
+            let was_read = self.execute(&self.plan.runs[permit.run], &mut window, posting).await;
             let mut schedule = schedule.lock();
             schedule.finish(permit, if was_read { Some(began.elapsed()) } else { None });
             next = schedule.start();
         }
     }
 
-    /// Reads a run, which is expected to take `latency`. Returns whether its bytes arrived.
-    async fn execute(&self, run: &Run, window: &mut Option<Arc<Span>>, posting: Posting, latency: Duration) -> bool {
+    /// Reads a run. Returns whether its bytes arrived.
+    async fn execute(&self, run: &Run, window: &mut Option<Arc<Span>>, posting: Posting) -> bool {
         if self.late.lock().contains(&self.node(run)) {
             // The next plan prefers another copy, and keeps this one for a hedge.
             let mut gets = self.batch.gets.lock();
             self.frames(run).iter().for_each(|frame| gets[frame.get].postpone(frame.copy));
             return false;
         }
-        let reason_to_skip = self.reason_to_skip(run, latency);
+        self.batch.keep_leased(self.frames(run)).await;
+        let reason_to_skip = self.reason_to_skip(run);
         if reason_to_skip.is_none()
             && let Some(source) = self.local_source(run.region)
             && Box::pin(self.read_mapped(run, source)).await
@@ -200,14 +187,19 @@ impl<'e, 'a> Execution<'e, 'a> {
             None => self.read_window(run, window, posting).await,
         };
         let Err(error) = outcome else { return true };
+        // A silent node may be behind a full link, so a get that has no hard deadline goes on while it has time.
+        let may_wait = self.batch.call.deadline.is_moving() && self.stalled.lock().contains(&self.node(run));
         let mut gets = self.batch.gets.lock();
-        self.frames(run).iter().for_each(|frame| gets[frame.get].record_failure(error.clone()));
+        for frame in self.frames(run) {
+            gets[frame.get].record_failure(error.clone());
+            gets[frame.get].allow_resolves(may_wait.into());
+        }
         false
     }
 
     /// Why `run` should fail without being read, if it should. A dead node should cost one timeout, not one per run.
-    /// And data that arrives after its lease could not be used.
-    fn reason_to_skip(&self, run: &Run, latency: Duration) -> Option<CopyError> {
+    /// And a copy without a lease may be gone.
+    fn reason_to_skip(&self, run: &Run) -> Option<CopyError> {
         if self.stalled.lock().contains(&self.node(run)) {
             return Some(self.unreachable(run, &"another read from this node has just timed out"));
         }
@@ -216,7 +208,7 @@ impl<'e, 'a> Execution<'e, 'a> {
         if !copies_of(self.frames(run), &gets).all(CopyLocation::is_attested) {
             return Some(self.unreachable(run, &"the proof or the signature of a copy on this node is invalid"));
         }
-        if self.frames(run).iter().all(|frame| gets[frame.get].needs_new_lease(now, latency)) {
+        if self.frames(run).iter().all(|frame| now >= gets[frame.get].lease_end(frame.copy)) {
             return Some(CopyError::LeaseExpired);
         }
         let has_failed = run.has_fallback && self.batch.failed.lock().contains_key(&self.plan.regions[run.region]);
@@ -253,7 +245,7 @@ impl<'e, 'a> Execution<'e, 'a> {
         let mut gets = self.batch.gets.lock();
         for (frame, copy) in self.frames(run).iter().zip(copies) {
             let get = &mut gets[frame.get];
-            let is_valid = is_read && self.verify_frame(get, run, frame.offset, &copy.head, copy.payload);
+            let is_valid = is_read && self.verify_frame(get, run, frame, &copy.head, copy.payload);
             let (buffers, value) = copy.destination.into_parts();
             if let Some(buffers) = buffers {
                 get.return_buffers(buffers);
@@ -273,13 +265,14 @@ impl<'e, 'a> Execution<'e, 'a> {
             *window = None;
             return Ok(());
         }
+        self.batch.keep_leased(self.frames(run)).await;
         let data = span_bytes(window);
         let mut gets = self.batch.gets.lock();
         for frame in self.frames(run) {
             let (head, rest) = data[length(frame.offset - run.offset)..].split_at(length(frame.header));
             let get = &mut gets[frame.get];
             let payload = &rest[..length(frame.payload)];
-            if self.verify_frame(get, run, frame.offset, head, Sum::of(payload)) {
+            if self.verify_frame(get, run, frame, head, Sum::of(payload)) {
                 let bytes = match &mut get.into {
                     Some(buffers) => {
                         buffers.fill(payload);
@@ -329,10 +322,10 @@ impl<'e, 'a> Execution<'e, 'a> {
             let is_shared =
                 payload >= checksum::SHARED_BYTES_MIN && self.plan.runs.len() > 1 && checksum::helpers() > 0;
             (sum, target) = if is_shared { checksum::on_helper(work).await } else { work() };
+            self.batch.keep_leased(self.frames(run)).await;
         }
         let get = &mut self.batch.gets.lock()[frame.get];
-        let is_valid =
-            sum.is_some_and(|sum| self.verify_frame(get, run, frame.offset, &span_bytes(window)[..header], sum));
+        let is_valid = sum.is_some_and(|sum| self.verify_frame(get, run, &frame, &span_bytes(window)[..header], sum));
         let (buffers, value) = target.into_parts();
         if let Some(buffers) = buffers {
             get.return_buffers(buffers);
@@ -398,13 +391,23 @@ impl<'e, 'a> Execution<'e, 'a> {
             let plan = loop {
                 sleep(delay() / 4).await;
                 if began.elapsed() >= delay()
-                    && let Some(plan) = self.admit_hedge(run)
+                    && let Some(plan) = self.admit_hedge(run, began)
                 {
                     break plan;
                 }
             };
             is_hedged.store(true, Ordering::Relaxed);
-            Execution { is_hedge: true, ..Execution::new(self.batch, &plan) }.run().await;
+            let hedge = Execution { is_hedge: true, ..Execution::new(self.batch, &plan) };
+            let is_hopeless = async {
+                while self.may_gain(run, began, &plan) {
+                    sleep(Duration::from_millis(100)).await;
+                }
+            };
+            tokio::select! {
+                biased;
+                () = hedge.run() => {}
+                () = is_hopeless => {}
+            }
             let is_unread = |frame: &Frame| matches!(self.batch.gets.lock()[frame.get].state, State::Found { .. });
             if self.frames(run).iter().any(is_unread) {
                 pending::<()>().await;
@@ -413,7 +416,7 @@ impl<'e, 'a> Execution<'e, 'a> {
     }
 
     /// Plans second reads for `run`, if nodes without overdue reads have its values and the budget covers them.
-    fn admit_hedge(&self, run: &Run) -> Option<Plan> {
+    fn admit_hedge(&self, run: &Run, began: Instant) -> Option<Plan> {
         let Batch { fetcher, gets, .. } = self.batch;
         let session = &fetcher.session;
         let mut avoided = fetcher.avoided();
@@ -421,7 +424,7 @@ impl<'e, 'a> Execution<'e, 'a> {
         let preference = fetcher.preference();
         let plan = plan_hedge(self.frames(run), &gets.lock(), &session.control.view().read(), &avoided, preference)?;
         let sizes = || plan.runs.iter().map(|run| run.bytes);
-        if !fetcher.hedging.lock().admit(sizes()) {
+        if !self.may_gain(run, began, &plan) || !fetcher.hedging.lock().admit(sizes()) {
             return None;
         }
         session.counters.hedges.add(1);
@@ -429,60 +432,24 @@ impl<'e, 'a> Execution<'e, 'a> {
         Some(plan)
     }
 
-    /// Ends only after all parts have, because each holds the destination.
-    async fn post_parts(&self, run: &Run, parts: Parts, posting: Posting) -> Result<(), CopyError> {
-        let Parts { first, further } = parts;
-        if further.is_empty() {
-            return self.post(run, first, posting).await;
-        }
-        // The parts take turns on the rails if there are several, and otherwise stay on one stripe.
-        let step = usize::from(self.sources[run.region].as_ref().is_ok_and(|source| source.width() > 1));
-        let post =
-            |(index, part)| self.post(run, part, Posting { slot: posting.slot + index * step, wait: Wait::until });
-        let reads: Vec<_> = once(first).chain(further).enumerate().map(post).collect();
-        join_all(reads).await.into_iter().collect()
-    }
-
-    async fn post(&self, run: &Run, part: Part, posting: Posting) -> Result<(), CopyError> {
-        let source = self.sources[run.region].as_ref().map_err(Clone::clone)?;
-        let attempt = self.batch.fetcher.session.options.attempt_timeout;
-        let mut timeout = if run.has_fallback { attempt.min(FAILOVER_TIMEOUT) } else { attempt };
-        if self.batch.has_journals {
-            // Even a short deadline must leave time for the journals.
-            timeout = timeout.min(self.batch.deadline.saturating_duration_since(Instant::now()) / 3);
-        }
-        let Batch { fetcher, deadline, .. } = *self.batch;
-        let wait = (posting.wait)(deadline).or_stalled_for(timeout + transfer_time(length(part.bytes)));
-        source.read(fetcher, posting.slot, run.offset, part, (deadline, wait)).await.map_err(|error| {
-            let why = match error {
-                ReadError::Local(cause) => return CopyError::Local(Box::new(cause)),
-                ReadError::Stalled(why) => {
-                    self.stalled.lock().push(self.node(run));
-                    why
-                }
-                ReadError::Failed(why) => why,
-            };
-            fetcher.stripes.forget(self.plan.regions[run.region].0);
-            self.batch.failed.lock().insert(self.plan.regions[run.region], source.epoch());
-            self.unreachable(run, &why)
-        })
+    /// Whether `hedge` may overtake the read of `run`. It cannot if its own paths are about as slow.
+    fn may_gain(&self, run: &Run, began: Instant, hedge: &Plan) -> bool {
+        let endpoints = &self.batch.fetcher.endpoints;
+        let own = endpoints.slow_pace(self.node(run)).unwrap_or_else(|| began.elapsed());
+        let mut paces = hedge.regions.iter().filter_map(|(region, _)| endpoints.slow_pace(region.node));
+        paces.all(|other| other * HEDGE_GAIN_MIN < own)
     }
 
     /// Verifies a frame. On failure, records the error in `get`.
-    fn verify_frame(&self, get: &mut PendingGet, run: &Run, offset: u64, head: &[u8], payload: Sum) -> bool {
+    fn verify_frame(&self, get: &mut PendingGet, run: &Run, frame: &Frame, head: &[u8], payload: Sum) -> bool {
         let State::Found { found, .. } = &get.state else { return false };
         let node = self.node(run);
-        let expected = Expected { namespace: self.batch.namespace, key: &get.key, found, node };
+        let (namespace, lease_end) = (self.batch.call.namespace, get.lease_end(frame.copy));
+        let expected = Expected { namespace, key: &get.key, found, node, lease_end };
         let Err(error) = expected.check(head, payload, &*self.batch.fetcher.session.options.clock) else { return true };
         if matches!(error, CopyError::Corrupt { .. }) {
             self.batch.fetcher.session.counters.damaged.add(1);
-            self.batch.fetcher.damage.report(
-                self.batch.namespace,
-                &get.key,
-                found,
-                self.plan.regions[run.region],
-                offset,
-            );
+            self.batch.fetcher.damage.report(namespace, &get.key, found, self.plan.regions[run.region], frame.offset);
         }
         tracing::debug!(key = %get.key, miss = ?error, "copy failed verification");
         get.record_failure(error);
@@ -495,15 +462,17 @@ impl<'e, 'a> Execution<'e, 'a> {
         window: &'s mut Option<Arc<Span>>,
         bytes: usize,
     ) -> Result<&'s Arc<Span>, CopyError> {
+        let (fetcher, deadline) = (self.batch.fetcher, self.batch.call.deadline);
+        let read_at = || fetcher.endpoints.last_progress(Direction::Read);
         let held = window.take().filter(|held| held.len() >= bytes && held.len() <= bytes.max(length(RUN_BYTES)));
         let span = match held {
             Some(held) => held,
             // The old span is already released, so waiting workers cannot deadlock.
-            None => Arc::new(match self.batch.fetcher.window.try_take(bytes) {
+            None => Arc::new(match fetcher.window.try_take(bytes) {
                 Some(span) => span,
-                None => match timeout_at(self.batch.deadline, self.batch.fetcher.window.take(bytes)).await {
-                    Ok(Ok(span)) => span,
-                    Ok(Err(_)) | Err(_) => return Err(CopyError::WindowFull),
+                None => match deadline.in_queue(Duration::ZERO, read_at, fetcher.window.take(bytes)).await {
+                    Some(Ok(span)) => span,
+                    Some(Err(_)) | None => return Err(CopyError::WindowFull),
                 },
             }),
         };
@@ -514,11 +483,11 @@ impl<'e, 'a> Execution<'e, 'a> {
         &self.plan.frames[run.frames.clone()]
     }
 
-    fn node(&self, run: &Run) -> NodeId {
+    pub(super) fn node(&self, run: &Run) -> NodeId {
         self.plan.regions[run.region].0.node
     }
 
-    fn unreachable(&self, run: &Run, last: &impl ToString) -> CopyError {
+    pub(super) fn unreachable(&self, run: &Run, last: &impl ToString) -> CopyError {
         CopyError::Unreachable { node: self.node(run), last: last.to_string() }
     }
 }

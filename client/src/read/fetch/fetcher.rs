@@ -17,6 +17,7 @@ use crate::{
     read::{
         damage::DamageReporter,
         pending::{PendingGet, State},
+        resolve::batcher::ResolveBatcher,
         value_pools::ValuePools,
     },
     session::Session,
@@ -24,12 +25,24 @@ use crate::{
 use futures::future::join_all;
 use parking_lot::Mutex;
 use quarry_fabric::Pool;
+use quarry_proto::confirmation::Confirmation;
 use quarry_wire::{
     ids::{Incarnation, NamespaceId, NodeId, RegionId},
     region::RegionRecord,
 };
 use std::{collections::BTreeMap, sync::Arc};
 use tokio::time::Instant;
+
+/// What all steps of one call share.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Call<'a> {
+    pub(crate) namespace: NamespaceId,
+    /// How the shard's leader confirms each resolve.
+    pub(crate) confirmation: Confirmation,
+    pub(crate) deadline: &'a Deadline,
+    /// Whether it reads a page of an object. Data nodes let those yield to values.
+    pub(crate) is_page: bool,
+}
 
 /// Reads copies over the fabric and verifies them.
 #[derive(Debug)]
@@ -40,6 +53,7 @@ pub(crate) struct Fetcher {
     pub(crate) window: Arc<Pool>,
     pub(crate) values: Arc<ValuePools>,
     pub(crate) stripes: Arc<Stripes>,
+    pub(crate) resolves: ResolveBatcher,
     pub(crate) damage: DamageReporter,
     pub(crate) hedging: Mutex<HedgePolicy>,
     reports: ReadReports,
@@ -56,7 +70,8 @@ impl Fetcher {
         let values = ValuePools::new(Arc::clone(&session), Arc::clone(&endpoints), values);
         let stripes = Stripes::new(Arc::clone(&session));
         let hedging = Mutex::new(HedgePolicy::new());
-        Self { session, endpoints, window, values, stripes, damage, hedging, reports: ReadReports::default() }
+        let (resolves, reports) = Default::default();
+        Self { session, endpoints, window, values, stripes, resolves, damage, hedging, reports }
     }
 
     pub(crate) fn preference(&self) -> Preference<'_> {
@@ -83,19 +98,13 @@ impl Fetcher {
 
     /// Reads every located value, trying its copies in turn. Afterwards each get is done or unresolved again.
     /// Returns the regions in which a read failed.
-    pub(crate) async fn fetch(
-        &self,
-        namespace: NamespaceId,
-        gets: &mut [PendingGet],
-        deadline: &Deadline,
-    ) -> FailedRegions {
-        let is_fixed = !deadline.is_moving();
-        let deadline = deadline.at();
+    pub(crate) async fn fetch(&self, call: Call<'_>, gets: &mut [PendingGet]) -> FailedRegions {
+        let namespace = call.namespace;
         let mut failed_regions = FailedRegions::new();
         let is_found = |get: &&mut PendingGet| matches!(get.state, State::Found { .. });
         if gets.iter_mut().any(|get| is_found(&get))
             && !self.session.is_served()
-            && let Err(error) = self.endpoints.ready(deadline).await
+            && let Err(error) = self.endpoints.ready(call.deadline.at()).await
         {
             for get in gets.iter_mut().filter(is_found) {
                 get.state = State::Done(Err(error.clone().into()));
@@ -106,6 +115,7 @@ impl Fetcher {
         // The nodes that were late in this call. The hedge policy may stop avoiding them before the next round.
         let mut late = Vec::new();
         loop {
+            let deadline = call.deadline.at();
             let plan = {
                 let mut avoided = self.avoided();
                 for node in &late {
@@ -134,11 +144,12 @@ impl Fetcher {
             let has_journals = self.session.control.view().read().is_durable(namespace);
             let gets = Mutex::new(&mut *gets);
             let failed = Mutex::new(&mut failed_regions);
-            let batch = Batch { fetcher: self, namespace, deadline, has_journals, gets, failed };
+            let batch =
+                Batch { fetcher: self, call, has_journals, gets, failed, renewing: tokio::sync::Mutex::default() };
             let execution = Execution::new(&batch, &plan);
             let began = Instant::now();
             execution.run().await;
-            if is_fixed {
+            if !call.is_page {
                 self.reports.record(&self.session, &plan, began, deadline);
             }
             for node in execution.into_late_nodes() {

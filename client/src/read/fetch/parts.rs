@@ -1,7 +1,7 @@
 //! Cuts the read of a large frame into several operations.
 //!
-//! Only a completion shows that a node is sending. One operation for a whole large value would make a congested link
-//! look like a dead one.
+//! The parts take turns on the rails, and each fits in the reply of a data node that serves it. On a slow path, `post.rs`
+//! cuts them further.
 
 use crate::read::fetch::plan::RUN_BYTES;
 use quarry_fabric::{FabricError, LocalBuffer, Pieces, Span};
@@ -18,6 +18,18 @@ pub(crate) struct Part {
     pub(crate) offset: u64,
     pub(crate) bytes: u64,
     pub(crate) local: Pieces<LocalBuffer>,
+}
+
+impl Part {
+    pub(crate) fn len(&self) -> usize {
+        usize::try_from(self.bytes).expect("a part fits in memory")
+    }
+
+    /// The operation for `range` of these bytes, which is not empty.
+    pub(crate) fn slice(&self, range: Range<usize>) -> Self {
+        let (offset, bytes) = (self.offset + range.start as u64, range.len() as u64);
+        Self { offset, bytes, local: self.local.slice(range).expect("the part has these bytes") }
+    }
 }
 
 /// The operations of one read.

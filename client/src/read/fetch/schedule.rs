@@ -59,8 +59,6 @@ pub(crate) struct ReadPermit {
     pub(crate) run: usize,
     /// The lowest number that no other read on this path has. It selects the stripe.
     pub(crate) slot: usize,
-    /// How long the last read on this path took; zero before the first.
-    pub(crate) latency: Duration,
     path: usize,
     bytes: u64,
 }
@@ -107,7 +105,7 @@ impl Schedule {
         path.bytes += bytes;
         self.reads += 1;
         self.cursor = (index + 1) % count;
-        Some(ReadPermit { run, slot, latency: path.latency, path: index, bytes })
+        Some(ReadPermit { run, slot, path: index, bytes })
     }
 
     /// Takes a permit back. `latency` is `None` if its run read nothing.
@@ -157,7 +155,7 @@ mod tests {
         assert!(permits.iter().map(|permit| permit.slot).eq(0..8));
         schedule.finish(permits[5], Some(QUEUED / 2));
         let next = schedule.start().unwrap();
-        assert_eq!((next.slot, next.latency), (5, QUEUED / 2));
+        assert_eq!(next.slot, 5);
         schedule.finish(next, Some(QUEUED));
         assert!(schedule.start().is_none());
     }

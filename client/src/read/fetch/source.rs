@@ -1,8 +1,8 @@
-//! Reads one part of a run into registered memory, so that `execution.rs` can treat all transports alike.
+//! Reads one part of a run into registered memory, so that `post.rs` can treat all transports alike.
 
 use super::{Fetcher, parts::Part};
 use crate::{
-    endpoints::{LocalSource, Transport},
+    endpoints::{LocalSource, Transport, flow::Failure},
     session::retry::Fault,
 };
 use quarry_fabric::{FabricError, OperationError, Wait};
@@ -14,7 +14,15 @@ pub(super) enum ReadError {
     Local(FabricError),
     /// The node has completed no read in time.
     Stalled(String),
+    /// Another read has ended, and closed the endpoint that they shared.
+    Closed(String),
     Failed(String),
+}
+
+impl Failure for ReadError {
+    fn is_timeout(&self) -> bool {
+        matches!(self, Self::Stalled(_))
+    }
 }
 
 impl Transport {
@@ -48,6 +56,7 @@ impl From<OperationError> for ReadError {
             None if matches!(error, OperationError::Deadline | OperationError::NotStarted) => {
                 Self::Stalled(error.to_string())
             }
+            None if error == OperationError::Closed => Self::Closed(error.to_string()),
             None => Self::Failed(error.to_string()),
         }
     }

@@ -6,7 +6,7 @@
 use super::{pending_proof::PendingProof, signatures::BatchSignature};
 use crate::error::GetError;
 use quarry_wire::{
-    ids::{Incarnation, NamespaceId, RegionId},
+    ids::{GrantId, Incarnation, NamespaceId, RegionId},
     key::Key,
     version::Version,
 };
@@ -40,9 +40,14 @@ impl ValueLocation {
 
     /// Whether both name the same frame in the memory of some holder.
     pub(crate) fn shares_a_copy(&self, other: &Self) -> bool {
-        let place = |copy: &CopyLocation| (copy.region, copy.incarnation, copy.offset);
-        let is_shared = |copy| other.copies.iter().any(|theirs| place(theirs) == place(copy));
-        self.version == other.version && self.copies.iter().any(is_shared)
+        self.copies.iter().any(|copy| other.names(self.version, copy))
+    }
+
+    /// Whether this names that very `copy`. If an earlier location did too, the copy has been in place ever since
+    /// (`tests/models/src/renewal.rs`).
+    pub(crate) fn names(&self, version: Version, copy: &CopyLocation) -> bool {
+        let place = |copy: &CopyLocation| (copy.region, copy.incarnation, copy.offset, copy.grant);
+        self.version == version && self.copies.iter().any(|own| place(own) == place(copy))
     }
 }
 
@@ -52,6 +57,8 @@ pub(crate) struct CopyLocation {
     pub(crate) region: RegionId,
     pub(crate) incarnation: Incarnation,
     pub(crate) offset: u64,
+    /// The grant under which it was written. A slot is used once per grant.
+    pub(crate) grant: GrantId,
     /// Selects the preferred holder. Adjacent slots share the value, so that one operation can read them.
     pub(crate) spread: u64,
     pub(crate) signature: BatchSignature,

@@ -201,6 +201,7 @@ impl Proof<'_> {
             region: batch.region,
             incarnation: batch.incarnation,
             offset,
+            grant: batch.grant,
             spread: spread(batch.grant, SlotIndex(copy.slot)),
             signature: batch.signature.clone(),
             proof: None,

@@ -144,6 +144,7 @@ impl LeasedRun {
             region: holder.region(),
             incarnation: holder.incarnation,
             offset: run.offset(holder, value).0,
+            grant: run.grant,
             spread: spread(run.grant, value.slot),
             signature: self.signatures[index].clone(),
             proof: Some(PendingProof::new(&self.shared, index)),
