@@ -3,18 +3,54 @@
 //! The reply takes the place of a one-sided read, so the client checks its lease, header and CRC as usual. Only the
 //! confirmed frames of the requested namespace are copied, and all other bytes are zero. The scope layer has checked
 //! that the caller may use that namespace.
+//!
+//! Copying and encrypting a large range takes a worker for a millisecond. Each namespace therefore has only a few such
+//! reads in the runtime's queue, and they start only when that has drained. A crowd of readers then waits in its own line,
+//! and not in front of other teams' calls.
 
 use crate::memory::{confirmed::FrameBytes, store::Store};
+use parking_lot::Mutex;
 use quarry_fabric::Memory;
 use quarry_proto::{convert::required, refusal::Refusal, v1};
 use quarry_wire::{
     ids::{NamespaceId, RegionIndex},
     limits::{REGION_BYTES_MAX, SERVED_BYTES_MAX},
 };
-use std::{ops::Range, sync::Arc};
+use std::{collections::BTreeMap, ops::Range, sync::Arc};
+use tokio::{runtime::Handle, sync::Semaphore, task::yield_now};
+
+/// A shorter range costs no more than any other call.
+const LARGE_BYTES_MIN: u32 = 64 << 10;
 
 /// Answers `ReadFrames`.
-pub(crate) fn read_frames(store: &Store, request: v1::ReadFramesRequest) -> Result<v1::ReadFramesReply, Refusal> {
+#[derive(Default)]
+pub(crate) struct ServedReads {
+    /// The namespaces that have large reads now. Each has a permit per worker.
+    lines: Mutex<BTreeMap<u32, Arc<Semaphore>>>,
+}
+
+impl ServedReads {
+    pub(crate) async fn read(
+        &self,
+        store: &Store,
+        request: v1::ReadFramesRequest,
+    ) -> Result<v1::ReadFramesReply, Refusal> {
+        if request.range.is_none_or(|range| range.bytes < LARGE_BYTES_MIN) {
+            return read_frames(store, request);
+        }
+        let line = {
+            let mut lines = self.lines.lock();
+            lines.retain(|_, line| Arc::strong_count(line) > 1);
+            let new = || Arc::new(Semaphore::new(Handle::current().metrics().num_workers()));
+            Arc::clone(lines.entry(request.namespace).or_insert_with(new))
+        };
+        let _turn = line.acquire().await.expect("the semaphore is never closed");
+        yield_now().await;
+        read_frames(store, request)
+    }
+}
+
+fn read_frames(store: &Store, request: v1::ReadFramesRequest) -> Result<v1::ReadFramesReply, Refusal> {
     let v1::MemoryRange { region, offset, bytes: length } = required("range", request.range)?;
     if u64::from(length) > SERVED_BYTES_MAX || offset > REGION_BYTES_MAX {
         let expected = format_args!("at most {SERVED_BYTES_MAX} bytes of a region");

@@ -147,6 +147,7 @@ impl DataNode {
         let coordinator =
             Coordinator::new(Arc::clone(&attestor), Arc::clone(&cluster), Arc::clone(&peers), Arc::clone(&meters));
         let service = Service {
+            served: Default::default(),
             store: Arc::clone(&store),
             cluster: Arc::clone(&cluster),
             probe_target: SoleProbeTarget::new(Arc::clone(&store)),

@@ -73,6 +73,7 @@ pub(crate) struct Service {
     pub(crate) loader: Loader,
     pub(crate) repairer: Arc<Repairer>,
     pub(crate) mover: Mover,
+    pub(crate) served: served::ServedReads,
     pub(crate) tier: TierCalls,
     pub(crate) replenisher: Replenisher,
     pub(crate) damage_checker: DamageChecker,
@@ -267,7 +268,7 @@ impl DataNode for Service {
         &self,
         request: Request<v1::ReadFramesRequest>,
     ) -> Result<Response<v1::ReadFramesReply>, Status> {
-        Ok(Response::new(served::read_frames(&self.store, request.into_inner())?))
+        Ok(Response::new(self.served.read(&self.store, request.into_inner()).await?))
     }
 
     async fn report_damage(
