@@ -57,7 +57,9 @@ def parse() -> argparse.Namespace:
     add("--bottlenecks", nargs="+", choices=BOTTLENECKS, default=BOTTLENECKS, help="[default: both]")
     add("--loads", nargs="+", type=float, default=[0.5, 1, 4, 16], help="[default: 0.5 1 4 16]")
     add("--callers", type=positive, help=f"[default: twice the load, from {CALLERS_MIN} to {CALLERS_MAX}]")
-    add("--object", type=positive, default=32, help="MiB per object [default: 32]")
+    add("--object", type=positive, default=32, help="MiB per object, model or large batch [default: 32]")
+    add("--value", type=positive, default=1, help="MiB per value of a large batch [default: 1]")
+    add("--limited", action="store_true", help="limits the callers' credentials to their namespaces")
     add("--mib-s", type=positive, default=12, help="MiB/s of payload that the bottleneck carries [default: 12]")
     add("--binaries", type=folder, help="the folder with quarry and raft-admin [default: $QUARRY_BIN, or the PATH]")
     add("--package", type=folder, help="the folder with the callers' quarry_store [default: the installed one]")
@@ -87,7 +89,7 @@ def cells_of(args: argparse.Namespace) -> list[Cell | TeamCell]:
         return args.callers or min(max(round(2 * load), CALLERS_MIN), CALLERS_MAX)
 
     return [
-        Cell(name, bottleneck, load, callers(load), args.object, args.mib_s)
+        Cell(name, bottleneck, load, callers(load), args.object, args.mib_s, args.value, args.limited)
         for name in args.workloads
         for bottleneck in WORKLOADS[name].bottlenecks
         for load in args.loads

@@ -14,6 +14,7 @@ from .options import MIB, OBJECT_COPIES
 from .sandbox import retry, sh
 
 CLUSTER_FILE, CREDENTIALS = "cluster.toml", "client.pem"
+DURABLE, MODELS = "durable", "models"
 BLOCKS, OBJECTS = "kv", "objects"
 ORIGIN = Path("origin") / OBJECTS
 AS_ADMIN = f"env QUARRY_CLUSTER={CLUSTER_FILE} QUARRY_CREDENTIALS=admin.pem"
@@ -39,7 +40,8 @@ class Cluster:
         addresses = json.dumps([network.address(meta) for meta in metas])
         Path(CLUSTER_FILE).write_text(f"version = 1\n{names}\nmetas = {addresses}\n")
         sh("quarry keys client --root root.key --role admin --name admin --out admin.pem")
-        limit = f"--namespace {BLOCKS} --namespace {OBJECTS}" if self.options.limited else ""
+        allowed = [BLOCKS, OBJECTS, DURABLE, MODELS] if self.options.limited else []
+        limit = " ".join(f"--namespace {name}" for name in allowed)
         sh(f"quarry keys client --root root.key --role writer --role reader --name client {limit} --out {CREDENTIALS}")
         plan = ["version = 1", names.replace("uuid =", "cluster ="), f"shards = {self.options.shards}"]
         for meta in metas:

@@ -1,6 +1,7 @@
 """The callers of a cell. Each has a client of its own with default settings, and several share a process."""
 
 import http.client
+import importlib
 import logging
 import random
 import socket
@@ -10,12 +11,13 @@ from contextlib import closing
 from functools import cache
 
 from fleet.clients import enter
-from fleet.cluster import BLOCKS, CLUSTER_FILE, CREDENTIALS, OBJECTS
+from fleet.cluster import BLOCKS, CLUSTER_FILE, CREDENTIALS, DURABLE, MODELS, OBJECTS
 from fleet.figures import Call
+from fleet.options import MIB
 from harness.waits import TIMEOUT
 
-from .cell import CALL_VALUES, READS, VALUE_BYTES, Cell, Operation
-from .rig import DURABLE, GATEWAY_SOCKET, connect
+from .cell import CALL_VALUES, IN_MEMORY, READS, VALUE_BYTES, Cell, Operation
+from .rig import GATEWAY_SOCKET, connect
 
 # The default of the AWS SDKs.
 S3_SILENCE_SECONDS = 60
@@ -44,11 +46,19 @@ def fill_journals(numbers: range, size: int, namespace: str = OBJECTS) -> None:
             objects.put(key_of(number), content(number, size), timeout=TIMEOUT)
 
 
+def fill_memory(cell: Cell) -> None:
+    """Writes what all callers of the cell read."""
+    operation: Operation = "publish" if cell.workload.operation == "follow" else "put"
+    call = Caller(operation, cell.call_bytes, cell=cell).call(0)
+    assert all(call.done), call.error
+
+
 class Caller:
-    def __init__(self, operation: Operation, size: int, namespace: str = OBJECTS) -> None:
+    def __init__(self, operation: Operation, size: int, namespace: str = OBJECTS, cell: Cell | None = None) -> None:
+        """The operations in memory need the `cell`."""
         from quarry_store.blocks import BlockClient
 
-        self.operation, self.size = operation, size
+        self.operation, self.size, self.cell = operation, size, cell
         self.target = bytearray(size if operation in READS else 0)
         match self.operation:
             case "save" | "load":
@@ -57,11 +67,18 @@ class Caller:
                 self.values = connect().namespace(DURABLE if self.operation == "durable put" else BLOCKS)
             case "block store":
                 self.blocks = BlockClient(CLUSTER_FILE, credentials=CREDENTIALS)
+            case "publish" | "follow":
+                importlib.import_module("torch")
+                self.client = connect()
+            case "put" | "get":
+                self.values = connect().namespace(MODELS)
 
     def call(self, number: int) -> Call:
         from quarry_store import BatchError, QuarryError
 
         began = time.monotonic()
+        if self.operation in IN_MEMORY and self.target:
+            number = 0
         try:
             done, error = self._transfer(key_of(number), content(number, self.size))
         except BatchError as batch:
@@ -87,10 +104,33 @@ class Caller:
             case "block store":
                 outcome = self.blocks.store(list(values), list(values.values())).wait()
                 return list(outcome.ok), repr(outcome.error)
+            case "publish" | "follow":
+                self._transfer_model(key, data)
+            case "put" | "get":
+                self._transfer_batch(key, data)
 
         if self.target and self.target != data:
             return [False], "the loaded bytes differ from the saved ones"
         return [True], ""
+
+    def _transfer_model(self, name: str, data: memoryview) -> None:
+        import torch
+
+        weights = self.client.weights(MODELS, name)
+        if self.target:
+            with weights.wait() as version:
+                version.read_into({"w": torch.frombuffer(self.target, dtype=torch.uint8)})
+        else:
+            weights.publish({"w": torch.frombuffer(bytearray(data), dtype=torch.uint8)}, step=1)
+
+    def _transfer_batch(self, key: str, data: memoryview) -> None:
+        assert self.cell
+        size, whole = self.cell.value_mib * MIB, memoryview(self.target) if self.target else data
+        values = {f"{key}/{at}": whole[at : at + size] for at in range(0, len(whole), size)}
+        if self.target:
+            self.values.get_into_many(values, timeout=self.cell.patience)
+        else:
+            self.values.put_many(values, timeout=self.cell.patience)
 
     def _request(self, method: str, key: str, body: memoryview | None) -> None:
         with closing(http.client.HTTPConnection("quarry")) as connection:
@@ -122,7 +162,7 @@ def enter_and_log(host: int, is_verbose: bool) -> None:
 def start(cell: Cell, host: int, numbers: range, is_verbose: bool) -> None:
     enter_and_log(host, is_verbose)
     _pattern(cell.call_bytes)
-    _callers.update({number: Caller(cell.workload.operation, cell.call_bytes) for number in numbers})
+    _callers.update({number: Caller(cell.workload.operation, cell.call_bytes, cell=cell) for number in numbers})
 
 
 def offer(cell: Cell, began: float) -> list[Call]:

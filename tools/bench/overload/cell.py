@@ -5,8 +5,12 @@ from typing import Literal
 
 from fleet.options import MIB, OBJECT_COPIES
 
-Operation = Literal["save", "load", "durable put", "cache put", "block store", "S3 put", "S3 get"]
-READS = ("load", "S3 get")
+Operation = Literal[
+    "save", "load", "durable put", "cache put", "block store", "S3 put", "S3 get", "publish", "follow", "put", "get"
+]
+READS = ("load", "S3 get", "follow", "get")
+# These use a namespace of the class `memory`. Their readers all read the same bytes.
+IN_MEMORY = ("publish", "follow", "put", "get")
 BOTTLENECKS = ("links", "disks")
 VALUE_BYTES, CALL_VALUES = 256 << 10, 16
 # Calls of values arrive for twice their timeout, so that late calls meet the remains of failed ones.
@@ -29,7 +33,7 @@ class Workload:
 
     @property
     def has_deadline(self) -> bool:
-        """Calls of values may fail under overload. Transfers of objects must wait instead."""
+        """Calls with a short timeout may fail under overload. All other transfers must wait instead."""
         return self.operation in ("durable put", "cache put", "block store")
 
 
@@ -44,6 +48,10 @@ WORKLOADS = {
     "durable": Workload("batches of durable values", "durable put", OBJECT_COPIES),
     "cache": Workload("batches of cache values", "cache put", 1, ("links",)),
     "blocks": Workload("engines' stores, within their budget", "block store", 1, ("links",)),
+    "publish": Workload("each publishes a model of its own", "publish", OBJECT_COPIES, ("links",)),
+    "follow": Workload("all read one version of live weights", "follow", 1, ("links",)),
+    "put-many": Workload("each puts one large batch of values, with time to spare", "put", OBJECT_COPIES, ("links",)),
+    "get-many": Workload("all get one such batch", "get", 1, ("links",)),
 }
 
 
@@ -71,6 +79,10 @@ class Cell:
     object_mib: int
     # The payload that the bottleneck carries.
     mib_s: float
+    # The size of the values in a large batch.
+    value_mib: int = 1
+    # Whether the callers' credentials are limited to their namespaces, so that the nodes serve their reads.
+    is_limited: bool = False
 
     @property
     def workload(self) -> Workload:

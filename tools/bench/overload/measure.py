@@ -18,23 +18,31 @@ from fleet.options import MIB
 from harness.waits import TIMEOUT, wait_until
 
 from . import callers
-from .cell import VALUE_BYTES, Cell, Figures
+from .cell import IN_MEMORY, VALUE_BYTES, Cell, Figures
 from .rig import NODES, REGION_MIB, Rig, connect, engine_traffic
 
 PROCESSES_MAX = 4
+# A value may take a sixteenth of a region.
+LARGE_REGION_MIB = 1024
 # Values of a full cache cannot be evicted while the grants of their slabs last.
 CACHE_REST_SECONDS = 10
 
 
 def measure(cell: Cell, folder: str, is_verbose: bool) -> Figures:
     if cell.name == "repair":
-        return Run(cell, Rig(folder, NODES + 1, 'repair.holder_grace = "1s"'), is_verbose).during_repair()
+        return Run(
+            cell, Rig(folder, NODES + 1, 'repair.holder_grace = "1s"', limited=cell.is_limited), is_verbose
+        ).during_repair()
 
-    run = Run(cell, Rig(folder), is_verbose)
+    is_in_memory = cell.workload.operation in IN_MEMORY
+    rig = Rig(folder, limited=cell.is_limited, region_mib=LARGE_REGION_MIB if is_in_memory else REGION_MIB)
+    run = Run(cell, rig, is_verbose)
     if cell.name == "full-cache":
         return run.beside_full_cache()
     if cell.name == "origin":
         _fill_origin(cell)
+    elif is_in_memory and not cell.workload.is_write:
+        callers.fill_memory(cell)
     elif not cell.workload.is_write:
         callers.fill_journals(range(cell.calls), cell.call_bytes)
     run.slow_down()

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from fleet.cluster import AS_ADMIN, CLUSTER_FILE, CREDENTIALS, Cluster
+from fleet.cluster import AS_ADMIN, CLUSTER_FILE, CREDENTIALS, DURABLE, MODELS, Cluster
 from fleet.disks import Disks
 from fleet.model import SETTLE_SECONDS
 from fleet.network import FIRST_NODE, METAS, Network
@@ -21,7 +21,7 @@ from .cell import VALUE_BYTES
 if TYPE_CHECKING:
     from quarry_store import Client
 
-DURABLE, GATEWAY_SOCKET = "durable", "gateway.sock"
+GATEWAY_SOCKET = "gateway.sock"
 NODES, REGION_MIB = 3, 512
 ENGINE_PAUSE_SECONDS = 0.25
 
@@ -35,16 +35,19 @@ def connect() -> "Client":
 class Rig:
     """It starts without a bottleneck, so that a workload's data is quickly stored."""
 
-    def __init__(self, folder: str, nodes: int = NODES, *meta_settings: str) -> None:
-        self.network, self.disks = Network(Options()), Disks(folder)
+    def __init__(
+        self, folder: str, nodes: int = NODES, *meta_settings: str, limited: bool = False, region_mib: int = REGION_MIB
+    ) -> None:
+        self.network, self.disks = Network(Options(limited=limited)), Disks(folder)
         self.cluster = Cluster(self.network, METAS[:1], self.disks, meta_settings)
         self.nodes = list(range(FIRST_NODE, FIRST_NODE + nodes))
         for node in self.nodes:
             self.network.plug(node)
-        self.cluster.add_nodes(self.nodes, REGION_MIB)
+        self.cluster.add_nodes(self.nodes, region_mib)
 
         self.cluster.create_namespaces()
         retry(f"{AS_ADMIN} quarry namespace create {DURABLE} --class durable --copies {OBJECT_COPIES}")
+        retry(f"{AS_ADMIN} quarry namespace create {MODELS} --class memory --copies {OBJECT_COPIES} --quota 1TiB")
         time.sleep(SETTLE_SECONDS)
 
     def pids(self) -> list[int]:
