@@ -219,3 +219,51 @@ pub(crate) fn final_error(error: Option<CopyError>) -> GetError {
         None => timed_out("resolving the key"),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::read::resolve::{cache::CopyLocation, signatures::BatchSignature};
+    use quarry_wire::{
+        ids::{Generation, GrantId, Incarnation, NodeId, Ordinal, RegionId, RegionIndex, ShardId},
+        version::HybridClock,
+    };
+
+    /// A value with a copy under each pair of a node and a grant.
+    fn location(clock: u64, copies: &[(u64, u64)], lease_end: u64) -> Arc<ValueLocation> {
+        let copy = |&(node, number): &(u64, u64)| CopyLocation {
+            region: RegionId { node: NodeId(node), index: RegionIndex(0) },
+            incarnation: Incarnation::default(),
+            offset: 0,
+            grant: GrantId { shard: ShardId(1), sequence: Ordinal { generation: Generation(1), number } },
+            spread: 0,
+            signature: BatchSignature::Known,
+            proof: None,
+        };
+        Arc::new(ValueLocation {
+            version: Version { clock: HybridClock(clock), ..Version::default() },
+            payload_bytes: 0,
+            payload_crc: 0,
+            copies: copies.iter().map(copy).collect(),
+            sent: Duration::ZERO,
+            lease_end: Duration::from_secs(lease_end),
+            revocations: 0,
+        })
+    }
+
+    #[test]
+    fn a_renewal_extends_the_lease_only_of_the_copies_that_it_names() {
+        let lease_ends = |renewal: Option<Arc<ValueLocation>>| {
+            let mut get = PendingGet::new(Key::new("key").unwrap(), None);
+            get.state = State::Found { found: location(1, &[(1, 7), (2, 7)], 5), tried: 0 };
+            assert_eq!([4, 5].map(|now| get.needs_renewal(Duration::from_secs(now))), [false, true]);
+            get.renew(Ok(renewal));
+            assert!(!get.needs_renewal(Duration::from_secs(6)));
+            [0, 1].map(|copy| get.lease_end(copy).as_secs())
+        };
+        assert_eq!(lease_ends(Some(location(1, &[(2, 7), (1, 7)], 10))), [10, 10]);
+        assert_eq!(lease_ends(Some(location(1, &[(2, 7), (1, 8)], 10))), [5, 10], "a slot under another grant");
+        assert_eq!(lease_ends(Some(location(2, &[(1, 7), (2, 7)], 10))), [0, 0], "another version");
+        assert_eq!(lease_ends(None), [0, 0]);
+    }
+}
