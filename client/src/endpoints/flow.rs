@@ -111,7 +111,7 @@ impl Default for Flow {
         Self {
             activity: Arc::default(),
             probes: Activity::default(),
-            limiter: Limiter::in_parts(LIMIT_FIRST, |bytes, limit| first_part(bytes, limit, OPERATION_BYTES_MIN)),
+            limiter: Limiter::in_parts(LIMIT_FIRST, operation_bytes),
             pages: Limiter::new(PAGE_LIMIT_FIRST),
             state: Mutex::new(state),
         }
@@ -164,6 +164,11 @@ impl Flow {
         let admitted = wait.run(&self.activity, self.limiter.admit_as(ticket, bytes)).await;
         Operation { flow: self, share: admitted.unwrap_or_else(|| self.limiter.begin(bytes)) }
     }
+}
+
+/// The length of the next operation for `bytes`. A small transfer is cut only on a path that has proved slow.
+fn operation_bytes(bytes: usize, limit: usize) -> usize {
+    if (bytes..=limit).contains(&LIMIT_FIRST) { bytes } else { first_part(bytes, limit, OPERATION_BYTES_MIN) }
 }
 
 /// The first of the equal parts into which `bytes` are cut under `limit`, so that no small rest remains.

@@ -52,8 +52,8 @@ const PERMIT_BYTES: usize = 64;
 /// A Commit leaves `1 / RESOLVE_TIME_DIVISOR` of the remaining time for resolving an unknown outcome.
 const RESOLVE_TIME_DIVISOR: u32 = 6;
 
-/// A batch is slow once it has taken this long.
-const SLOW_AFTER: Duration = Duration::from_millis(500);
+/// A batch is slow once it has used 1/N of the time up to its deadline, or of its grant's lifetime.
+const SLOW_DIVISOR: u32 = 4;
 
 const PERMITS: usize = IN_FLIGHT_BYTES / PERMIT_BYTES;
 
@@ -251,6 +251,7 @@ impl PutPipeline<'_> {
         let bytes = values.len() * slot_size;
         let reservation = Arc::new(reservation);
         let first_deadline = self.deadline.at();
+        let slow_after = (first_deadline - began).min(reservation.slab.grant().ttl) / SLOW_DIVISOR;
         let mut written: Vec<WrittenPart> = Vec::new();
         let mut commits = Vec::new();
         let mut is_sample = bytes as u64 >= SHARE_BYTES_MIN;
@@ -283,7 +284,7 @@ impl PutPipeline<'_> {
             }
             done += count;
             rotation += usize::from(is_striped);
-            if began.elapsed() >= SLOW_AFTER {
+            if began.elapsed() >= slow_after {
                 commit(values, &mut written);
             }
         }
@@ -291,7 +292,7 @@ impl PutPipeline<'_> {
         drop((builder, placed));
         while let Some(part) = parts.next().await {
             written.push(part);
-            if began.elapsed() >= SLOW_AFTER {
+            if began.elapsed() >= slow_after {
                 commit(values, &mut written);
             }
         }

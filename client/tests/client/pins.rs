@@ -128,8 +128,8 @@ async fn data_that_arrives_after_pin_expiry_is_rejected() {
     blocks.put("key", content(1, 3_000)).await.unwrap();
     let pin = blocks.pin(&[key("key")], Duration::from_secs(5)).await.unwrap();
     pin.get("key").await.unwrap().unwrap();
-    // A pinned get reads the clock at planning, fetching and verification. Jump six seconds at verification.
-    clock.readings.store(3, Ordering::SeqCst);
+    // A pinned get reads the clock four times before its verification. Jump six seconds at that.
+    clock.readings.store(5, Ordering::SeqCst);
     let reads = client.stats().fabric_reads;
     assert!(matches!(pin.get("key").await, Err(GetError::PinOver)));
     assert_eq!((client.stats().fabric_reads, clock.readings.load(Ordering::SeqCst)), (reads + 1, 0));

@@ -16,10 +16,11 @@ fn keys(count: usize) -> Vec<Key> {
 #[tokio::test(flavor = "multi_thread")]
 async fn reserved_frames_round_trip_with_one_write_per_copy() {
     let (_fake, client, blocks) = cluster(2, Options::default()).await;
-    let keys = keys(100);
+    // A path of unknown speed gets at most 256 KiB in one write.
+    let keys = keys(50);
     let wanted: Vec<(Key, usize)> = keys.iter().map(|key| (key.clone(), 4096)).collect();
     let mut frames = blocks.reserve_many(&wanted).await.unwrap();
-    assert_eq!((frames.len(), frames.key(7)), (100, &keys[7]));
+    assert_eq!((frames.len(), frames.key(7)), (50, &keys[7]));
     for (index, seed) in (0..frames.len()).zip(0..) {
         frames.payload_mut(index).copy_from_slice(&content(seed, 4096));
         assert_eq!(frames.payload(index), content(seed, 4096));
