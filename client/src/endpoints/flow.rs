@@ -15,7 +15,7 @@ use crate::limits::limiter::{Limiter, Sample, Share, Ticket};
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use parking_lot::Mutex;
 use quarry_fabric::{Activity, OperationError, Wait};
-use std::{collections::VecDeque, ops::Range, pin::pin, sync::Arc, time::Duration};
+use std::{collections::VecDeque, mem, ops::Range, pin::pin, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
 /// Far above a round trip, so that the limit never leaves a link idle, and far below an attempt timeout.
@@ -27,7 +27,7 @@ const LIMIT_MAX: usize = 64 << 20;
 const IDLE_AFTER: Duration = Duration::from_secs(1);
 /// An operation takes this fraction of the limit, so it completes in time even if the path gets 40 times slower.
 const OPERATIONS_PER_LIMIT: usize = 8;
-/// Completes in time even if hundreds of clients share the node's link. Smaller transfers are neither cut nor counted.
+/// Completes in time even if hundreds of clients share the node's link. Smaller transfers ignore the limit.
 pub(crate) const OPERATION_BYTES_MIN: usize = 32 << 10;
 
 /// The weight of the past in a [`Pace`], against one for a new operation.
@@ -41,6 +41,8 @@ const EXCUSE_FACTOR: u32 = 16;
 const EXCUSE_MAX: Duration = Duration::from_secs(5);
 /// A path counts as working for this many excuses. That leaves time to try new connections.
 const EXCUSES_WHILE_WORKING: u32 = 3;
+/// And for at least this long, because a busy host delays any thread.
+const WORKING_MIN: Duration = Duration::from_millis(100);
 
 /// The limit of staged pages only sizes their parts, because the data node admits them.
 const PAGE_LIMIT_FIRST: usize = 4 << 20;
@@ -66,7 +68,14 @@ struct State {
     part_bytes: usize,
     pace: Option<Pace>,
     is_slow: bool,
+    excuse: Duration,
     works_until: Option<Instant>,
+}
+
+impl State {
+    fn is_working(&self) -> bool {
+        self.works_until.is_some_and(|until| Instant::now() < until)
+    }
 }
 
 /// The recent speed of a path.
@@ -85,6 +94,8 @@ pub(crate) struct Transfer<'a> {
     flow: &'a Flow,
     ticket: Ticket,
     missing: VecDeque<Range<usize>>,
+    /// Stays set if an attempt is cancelled, whose operations are then neither missing nor known to have arrived.
+    is_running: bool,
 }
 
 /// Why an operation has failed, as far as its flow needs to know.
@@ -107,7 +118,13 @@ pub(crate) struct Operation<'a> {
 
 impl Default for Flow {
     fn default() -> Self {
-        let state = State { part_bytes: PAGE_PART_BYTES_FIRST, pace: None, is_slow: false, works_until: None };
+        let state = State {
+            part_bytes: PAGE_PART_BYTES_FIRST,
+            pace: None,
+            is_slow: false,
+            excuse: Duration::ZERO,
+            works_until: None,
+        };
         Self {
             activity: Arc::default(),
             probes: Activity::default(),
@@ -124,7 +141,12 @@ impl Flow {
         if self.activity.last_completion().is_some_and(|at| at.elapsed() >= IDLE_AFTER) {
             self.limiter.resize(|limit| limit.min(LIMIT_FIRST));
         }
-        Transfer { flow: self, ticket: self.limiter.ticket(), missing: segments.into_iter().collect() }
+        Transfer {
+            flow: self,
+            ticket: self.limiter.ticket(),
+            missing: segments.into_iter().collect(),
+            is_running: false,
+        }
     }
 
     /// The start of `range`, which is not empty, for the read of a staged page.
@@ -145,14 +167,22 @@ impl Flow {
 
     /// Whether the path has completed an operation lately, for a path of its speed. A timeout is then no fault of the node.
     pub(crate) fn is_working(&self) -> bool {
-        self.state.lock().works_until.is_some_and(|until| Instant::now() < until)
+        self.state.lock().is_working()
     }
 
     /// The time that one MiB takes, if the path is working but slow.
     pub(crate) fn slow_pace(&self) -> Option<Duration> {
         let state = self.state.lock();
-        let is_slow = state.is_slow && state.works_until.is_some_and(|until| Instant::now() < until);
-        state.pace.filter(|_| is_slow).map(|pace| pace.per_mib)
+        state.pace.filter(|_| state.is_slow && state.is_working()).map(|pace| pace.per_mib)
+    }
+
+    /// Records a success that took the time `usual`. The excuse falls by a quarter at most, because the times on a full link
+    /// vary widely. A fast path thus forgets a delay within milliseconds.
+    fn excuse(&self, state: &mut State, usual: Duration, now: Instant) {
+        let earlier = if state.works_until > Some(now) { state.excuse * 3 / 4 } else { Duration::ZERO };
+        state.excuse = earlier.max(EXCUSE_MAX.min(EXCUSE_FACTOR * usual));
+        state.works_until = Some(now + WORKING_MIN.max(EXCUSES_WHILE_WORKING * state.excuse));
+        self.activity.excuse(now + state.excuse);
     }
 
     /// Waits until the first part of `bytes` fits the limit, but not beyond `deadline`.
@@ -178,17 +208,25 @@ fn first_part(bytes: usize, limit: usize, least: usize) -> usize {
 
 impl Transfer<'_> {
     /// Runs `operate` for the missing bytes. After a failure it starts no more, and returns once no operation is in flight.
-    /// The next attempt goes on from there.
+    /// The next attempt goes on from there. None may follow a cancelled one.
     pub(crate) async fn attempt<E: Failure, F: Future<Output = Result<(), E>>>(
         &mut self,
         deadline: Instant,
         operate: impl Fn(Range<usize>) -> F,
     ) -> Result<(), E> {
-        if self.missing.len() == 1 && self.missing[0].len() < OPERATION_BYTES_MIN {
-            return operate(self.missing[0].clone()).await;
-        }
-        // Boxed to keep the futures of small calls small.
-        Box::pin(self.attempt_in_parts(deadline, operate)).await
+        assert!(!mem::replace(&mut self.is_running, true), "an attempt follows a cancelled one");
+        let outcome = if self.missing.len() == 1 && self.missing[0].len() < OPERATION_BYTES_MIN {
+            let began = Instant::now();
+            operate(self.missing[0].clone()).await.inspect(|()| {
+                let now = Instant::now();
+                self.flow.excuse(&mut self.flow.state.lock(), now - began, now);
+            })
+        } else {
+            // Boxed to keep the futures of small calls small.
+            Box::pin(self.attempt_in_parts(deadline, operate)).await
+        };
+        self.is_running = false;
+        outcome
     }
 
     async fn attempt_in_parts<E: Failure, F: Future<Output = Result<(), E>>>(
@@ -196,7 +234,7 @@ impl Transfer<'_> {
         deadline: Instant,
         operate: impl Fn(Range<usize>) -> F,
     ) -> Result<(), E> {
-        let Self { flow, ticket, missing } = self;
+        let Self { flow, ticket, missing, .. } = self;
         let mut running = FuturesUnordered::new();
         let mut failures = Vec::new();
         while let Some(next) = missing.front_mut() {
@@ -253,9 +291,7 @@ impl Operation<'_> {
                 let bounds = |limit: usize| LIMIT_MIN.max(limit / 2)..=LIMIT_MAX.min(2 * limit);
                 share.limiter().resize(|limit| sample(share.queued).fit(limit, bounds(limit)));
                 let usual = took.min(own_per_mib);
-                let excuse = EXCUSE_MAX.min(EXCUSE_FACTOR * usual);
-                flow.activity.excuse(now + excuse);
-                state.works_until = state.works_until.max(Some(now + EXCUSES_WHILE_WORKING * excuse));
+                flow.excuse(&mut state, usual, now);
                 state.is_slow = usual >= SLOW_FROM;
                 (past * PAST_WEIGHT + own_per_mib) / (PAST_WEIGHT + 1)
             }

@@ -31,15 +31,15 @@ impl Activity {
 
     /// Records a success. Endpoints do so themselves; other queues call this to use [`Wait::run`](crate::Wait::run).
     pub fn record(&self) {
-        self.raise(&self.last, Instant::now());
+        self.last.fetch_max(self.encode(Instant::now()), Ordering::Relaxed);
     }
 
     /// Declares a silence up to `until` normal for this path. Only the [waits that allow it](crate::Wait::excusing) go on.
     pub fn excuse(&self, until: Instant) {
-        self.raise(&self.excused, until);
+        self.excused.store(self.encode(until), Ordering::Relaxed);
     }
 
-    /// The latest instant that [`excuse`](Self::excuse) was given.
+    /// What [`excuse`](Self::excuse) was last given.
     #[must_use]
     pub fn excused_until(&self) -> Option<Instant> {
         self.load(&self.excused)
@@ -50,8 +50,7 @@ impl Activity {
         Some(self.created + Duration::from_nanos(nanos))
     }
 
-    fn raise(&self, instant: &AtomicU64, to: Instant) {
-        let nanos = u64::try_from((to - self.created).as_nanos() + 1).unwrap_or(u64::MAX);
-        instant.fetch_max(nanos, Ordering::Relaxed);
+    fn encode(&self, instant: Instant) -> u64 {
+        u64::try_from((instant - self.created).as_nanos() + 1).unwrap_or(u64::MAX)
     }
 }

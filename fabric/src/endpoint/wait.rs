@@ -68,7 +68,7 @@ impl Wait {
         Self { handshake, ..self }
     }
 
-    /// When the wait ends unless another operation succeeds. It never moves back.
+    /// When the wait ends unless another operation succeeds.
     pub(crate) fn end(&self, activity: &Activity) -> Instant {
         let Some((began, limit)) = self.stall else { return self.deadline };
         let quiet_since = activity.last_completion().map_or(began, |last| last.max(began));

@@ -203,6 +203,9 @@ impl<'e, 'a> Execution<'e, 'a> {
         if self.stalled.lock().contains(&self.node(run)) {
             return Some(self.unreachable(run, &"another read from this node has just timed out"));
         }
+        if Instant::now() >= self.batch.call.deadline.end() && !self.batch.fetcher.session.skips_silent_nodes() {
+            return Some(CopyError::TooSlow);
+        }
         let now = self.batch.fetcher.session.options.clock.boot();
         let gets = self.batch.gets.lock();
         if !copies_of(self.frames(run), &gets).all(CopyLocation::is_attested) {
