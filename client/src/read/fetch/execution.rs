@@ -17,6 +17,7 @@ use crate::{
         check::{CopyError, Expected},
         fetch::{
             Call, Fetcher,
+            backlog::Booking,
             hedge::Overdue,
             mapped::{self, Destination, FrameCopy},
             parts::Parts,
@@ -66,6 +67,7 @@ pub(crate) struct Batch<'a> {
     pub(crate) gets: Mutex<&'a mut [PendingGet]>,
     /// Regions in which a read failed.
     pub(crate) failed: Mutex<&'a mut FailedRegions>,
+    pub(super) booking: Booking<'a>,
     /// Held during a renewal of the leases.
     pub(crate) renewing: tokio::sync::Mutex<()>,
 }
@@ -158,7 +160,9 @@ impl<'e, 'a> Execution<'e, 'a> {
         while let Some(permit) = next {
             let began = Instant::now();
             let posting = Posting { slot: permit.slot, is_alone: false };
-            let was_read = self.execute(&self.plan.runs[permit.run], &mut window, posting).await;
+            let run = &self.plan.runs[permit.run];
+            let was_read = self.execute(run, &mut window, posting).await;
+            self.batch.booking.end(self.node(run), if self.is_hedge { 0 } else { run.bytes });
             let mut schedule = schedule.lock();
             schedule.finish(permit, if was_read { Some(began.elapsed()) } else { None });
             next = schedule.start();

@@ -4,6 +4,7 @@
 //! another copy in the next round.
 
 use super::{
+    backlog::Backlog,
     execution::{Batch, Execution},
     hedge::HedgePolicy,
     plan::{Preference, Trouble, plan},
@@ -57,6 +58,7 @@ pub(crate) struct Fetcher {
     pub(crate) damage: DamageReporter,
     pub(crate) hedging: Mutex<HedgePolicy>,
     reports: ReadReports,
+    backlog: Backlog,
 }
 
 impl Fetcher {
@@ -70,12 +72,12 @@ impl Fetcher {
         let values = ValuePools::new(Arc::clone(&session), Arc::clone(&endpoints), values);
         let stripes = Stripes::new(Arc::clone(&session));
         let hedging = Mutex::new(HedgePolicy::new());
-        let (resolves, reports) = Default::default();
-        Self { session, endpoints, window, values, stripes, resolves, damage, hedging, reports }
+        let (resolves, reports, backlog) = Default::default();
+        Self { session, endpoints, window, values, stripes, resolves, damage, hedging, reports, backlog }
     }
 
     pub(crate) fn preference(&self) -> Preference<'_> {
-        Preference { locality: &self.session.locality, salt: self.session.holder_salt }
+        Preference { locality: &self.session.locality, salt: self.session.holder_salt, backlog: &self.backlog }
     }
 
     /// The nodes whose copies are read last.
@@ -116,7 +118,7 @@ impl Fetcher {
         let mut late = Vec::new();
         loop {
             let deadline = call.deadline.at();
-            let plan = {
+            let mut plan = {
                 let mut avoided = self.avoided();
                 for node in &late {
                     avoided.entry(*node).or_insert(Trouble::Slow);
@@ -137,6 +139,7 @@ impl Fetcher {
                 }
                 return failed_regions;
             }
+            let booking = self.backlog.book(std::mem::take(&mut plan.loads));
             let unprepared = self.unprepared(&plan.regions);
             if !unprepared.is_empty() {
                 Box::pin(join_all(unprepared.iter().map(|it| self.endpoints.rails.prepare(it, true, deadline)))).await;
@@ -144,8 +147,15 @@ impl Fetcher {
             let has_journals = self.session.control.view().read().is_durable(namespace);
             let gets = Mutex::new(&mut *gets);
             let failed = Mutex::new(&mut failed_regions);
-            let batch =
-                Batch { fetcher: self, call, has_journals, gets, failed, renewing: tokio::sync::Mutex::default() };
+            let batch = Batch {
+                fetcher: self,
+                call,
+                has_journals,
+                gets,
+                failed,
+                booking,
+                renewing: tokio::sync::Mutex::default(),
+            };
             let execution = Execution::new(&batch, &plan);
             let began = Instant::now();
             execution.run().await;

@@ -6,6 +6,7 @@ use crate::{
     config::locality::Locality,
     read::{
         check::CopyError,
+        fetch::backlog::{Backlog, Loads},
         pending::{PendingGet, State, check_fit},
         resolve::cache::{CopyLocation, ValueLocation},
         scatter::Scatter,
@@ -40,6 +41,7 @@ pub(crate) struct Preference<'a> {
     pub(crate) locality: &'a Locality,
     /// Makes different clients prefer different holders.
     pub(crate) salt: u64,
+    pub(crate) backlog: &'a Backlog,
 }
 
 /// The reads of one round.
@@ -50,7 +52,7 @@ pub(crate) struct Plan {
     pub(crate) frames: Vec<Frame>,
     pub(crate) runs: Vec<Run>,
     /// The bytes of large values that each node is to send, if they have several copies.
-    loads: BTreeMap<NodeId, u64>,
+    pub(crate) loads: Loads,
 }
 
 /// The chosen copy of one value.
@@ -198,7 +200,7 @@ impl Plan {
     /// The copy to read next, the length of its region, and whether there is another copy to try after it.
     ///
     /// It takes the nearest copy among the least troubled nodes. Of several, a large value takes the one whose node has
-    /// the fewest bytes to send in this plan. Small values keep to their neighbours' node, so that they share a read.
+    /// the fewest bytes to send to this client. Small values keep to their neighbours' node, so that they share a read.
     fn choose(
         &self,
         found: &ValueLocation,
@@ -213,7 +215,8 @@ impl Plan {
         let untried = (0..found.copies.len()).filter(|copy| tried >> copy & 1 == 0).filter(has_record);
         let rank = |copy: usize| {
             let node = found.copies[copy].region.node;
-            let load = if found.payload_bytes >= DIRECT_BYTES { self.load(node) } else { 0 };
+            let load =
+                if found.payload_bytes >= DIRECT_BYTES { self.load(node) + preference.backlog.of(node) } else { 0 };
             (avoided.get(&node), view.distance(node, preference.locality), load)
         };
         let Some((copy, has_other)) = pick(untried, rank, first.spread ^ preference.salt) else {
