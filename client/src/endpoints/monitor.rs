@@ -10,7 +10,7 @@ use super::{
 };
 use crate::session::{
     Session,
-    paths::{Direction, Limits, Paths},
+    paths::{Limits, Paths},
 };
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use quarry_proto::v1::PathFault;
@@ -89,11 +89,10 @@ async fn judge(session: &Session, prober: &Prober<'_>, node: NodeId, limits: Lim
     let began = Instant::now();
     let deadline = began + 2 * limits.limit;
     let timed_out = probe_timeout(paths, node, limits, deadline);
-    let is_working = || [Direction::Read, Direction::Write].iter().any(|it| prober.endpoints.is_working(node, *it));
     match prober.probe(node, deadline, limits.pause, timed_out).await {
         Ok(()) => None,
-        // The probe has waited behind transfers that fill the link.
-        Err(_) if began.elapsed() >= limits.probe() && is_working() => None,
+        // On full links, even a healthy node may not answer in time.
+        Err(_) if began.elapsed() >= limits.probe() && prober.endpoints.has_slow_path() => None,
         Err(error) => proven_fault(paths, node, began, error),
     }
 }
@@ -118,6 +117,7 @@ fn proven_fault(paths: &Paths, node: NodeId, began: Instant, error: PathError) -
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::session::paths::Direction;
 
     const NODE: NodeId = NodeId(1);
     const MS: Duration = Duration::from_millis(1);
