@@ -170,6 +170,15 @@ impl Flow {
         self.state.lock().is_working()
     }
 
+    pub(crate) fn works_until(&self) -> Option<Instant> {
+        self.state.lock().works_until
+    }
+
+    /// Whether the path was slow when it last completed an operation, and that was after `since`.
+    pub(crate) fn was_slow(&self, since: Instant) -> bool {
+        self.state.lock().is_slow && self.activity.last_completion() > Some(since)
+    }
+
     /// The time that one MiB takes, if the path is working but slow.
     pub(crate) fn slow_pace(&self) -> Option<Duration> {
         let state = self.state.lock();

@@ -34,6 +34,8 @@ pub(crate) struct Deadline {
     timeout: Option<Duration>,
     began: Instant,
     end: Instant,
+    /// Whether the silences that a slow path excuses do not count. Pages need none, because the nodes admit them.
+    is_lenient: bool,
     activity: Activity,
     state: Mutex<State>,
 }
@@ -57,11 +59,15 @@ pub(crate) struct WaitStart {
 impl Deadline {
     pub(crate) fn fixed(at: Instant) -> Self {
         let state = Mutex::new(State { at, has_failed: false, has_advanced: false, setbacks_left: SETBACKS_MAX });
-        Self { timeout: None, began: Instant::now(), end: at, activity: Activity::default(), state }
+        Self { timeout: None, began: Instant::now(), end: at, is_lenient: false, activity: Activity::default(), state }
     }
 
     pub(crate) fn moving(limit: TimeLimit) -> Self {
         Self { timeout: Some(limit.step), end: limit.end(), ..Self::fixed(limit.step()) }
+    }
+
+    pub(crate) fn lenient(limit: TimeLimit) -> Self {
+        Self { is_lenient: true, ..Self::moving(limit) }
     }
 
     pub(crate) fn with_setbacks(mut self, setbacks: u32) -> Self {
@@ -92,6 +98,10 @@ impl Deadline {
         self.at().saturating_duration_since(Instant::now())
     }
 
+    pub(crate) const fn began(&self) -> Instant {
+        self.began
+    }
+
     pub(crate) fn elapsed(&self) -> Duration {
         self.began.elapsed()
     }
@@ -118,6 +128,18 @@ impl Deadline {
     pub(crate) fn follow(&self, ahead: &Activity) {
         let counts = self.state.lock().setbacks_left > 0;
         if let Some(at) = ahead.last_completion().filter(|_| counts) {
+            self.restart_at(at);
+        }
+    }
+
+    /// Records an operation of a path that [counts as working](crate::endpoints::flow::Flow::is_working) up to `works_until`.
+    pub(crate) fn record_operation(&self, works_until: impl FnOnce() -> Option<Instant>) {
+        if !self.is_moving() {
+            return;
+        }
+        self.record_progress();
+        let counts = self.is_lenient && self.state.lock().setbacks_left > 0;
+        if counts && let Some(at) = works_until() {
             self.restart_at(at);
         }
     }

@@ -87,7 +87,7 @@ impl Session {
         let at = self.deadline()?;
         Ok(match timeout {
             Timeout::WholeCall => Deadline::fixed(at),
-            Timeout::TimeWithoutProgress => Deadline::moving(TimeLimit::new(&self.options, None)),
+            Timeout::TimeWithoutProgress => Deadline::lenient(TimeLimit::new(&self.options, None)),
         })
     }
 

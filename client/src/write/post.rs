@@ -283,9 +283,7 @@ impl HolderWriter<'_> {
         slab.begin_write(holder.node);
         endpoints.write(&target, pieces.as_ref(), lent.as_ref(), bytes, wait).await?;
         slab.finish_write(holder.node);
-        if deadline.is_moving() {
-            deadline.record_progress();
-        }
+        deadline.record_operation(|| write.flow.works_until());
         Ok(())
     }
 }

@@ -76,11 +76,14 @@ impl Execution<'_, '_> {
             };
             let Err(error) = outcome else { return Ok(()) };
             let is_interrupted = matches!(error, ReadError::Stalled(_) | ReadError::Closed(_));
-            if !is_interrupted || !fetcher.endpoints.is_working(self.node(run), Direction::Read) {
+            let is_working = fetcher.endpoints.is_working(self.node(run), Direction::Read);
+            // A full link can lock a connection out for much longer, and the last copy has no better alternative.
+            let is_locked_out = !run.has_fallback && flow.was_slow(deadline.began());
+            if !is_interrupted || !(is_working || is_locked_out) {
                 return Err(self.blame(run, source, error));
             }
             if Instant::now() + retry::pause(0) >= deadline.end() || fetcher.session.is_closing() {
-                return Err(CopyError::TooSlow);
+                return Err(if is_working { CopyError::TooSlow } else { self.blame(run, source, error) });
             }
             deadline.follow(&flow.activity);
             if error.is_timeout() && run.has_fallback {
@@ -109,9 +112,7 @@ impl Execution<'_, '_> {
         // On a slow path, further connections would only add to the losses.
         let slot = if slot >= source.width() && flow.slow_pace().is_some() { slot % source.width() } else { slot };
         source.read(self.batch.fetcher, slot, run.offset, part, (deadline.end(), wait)).await?;
-        if deadline.is_moving() {
-            deadline.record_progress();
-        }
+        deadline.record_operation(|| flow.works_until());
         Ok(())
     }
 
