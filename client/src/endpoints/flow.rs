@@ -170,6 +170,18 @@ impl Flow {
         self.state.lock().is_working()
     }
 
+    /// Records the success of a small operation or a call, whose time shows how full the link is.
+    pub(crate) fn record_round_trip(&self, began: Instant) {
+        let now = Instant::now();
+        self.excuse(&mut self.state.lock(), now - began, now);
+    }
+
+    /// Whether the path is working, and its recent times are those of a full link.
+    pub(crate) fn is_congested(&self) -> bool {
+        let state = self.state.lock();
+        state.is_working() && state.excuse >= EXCUSE_FACTOR * SLOW_FROM
+    }
+
     pub(crate) fn works_until(&self) -> Option<Instant> {
         self.state.lock().works_until
     }
@@ -226,10 +238,7 @@ impl Transfer<'_> {
         assert!(!mem::replace(&mut self.is_running, true), "an attempt follows a cancelled one");
         let outcome = if self.missing.len() == 1 && self.missing[0].len() < OPERATION_BYTES_MIN {
             let began = Instant::now();
-            operate(self.missing[0].clone()).await.inspect(|()| {
-                let now = Instant::now();
-                self.flow.excuse(&mut self.flow.state.lock(), now - began, now);
-            })
+            operate(self.missing[0].clone()).await.inspect(|()| self.flow.record_round_trip(began))
         } else {
             // Boxed to keep the futures of small calls small.
             Box::pin(self.attempt_in_parts(deadline, operate)).await

@@ -140,9 +140,9 @@ impl Endpoints {
         !self.session.skips_silent_nodes() && self.flows_of(node, direction).iter().any(|flow| flow.is_working())
     }
 
-    /// Whether any path is [slow](Flow::slow_pace), so that others may be full too. It makes the same exception.
+    /// Whether any path is [congested](Flow::is_congested), so that others may be full too. It makes the same exception.
     pub(crate) fn has_slow_path(&self) -> bool {
-        !self.session.skips_silent_nodes() && self.flows.lock().values().any(|flow| flow.slow_pace().is_some())
+        !self.session.skips_silent_nodes() && self.flows.lock().values().any(|flow| flow.is_congested())
     }
 
     /// The [slow pace](Flow::slow_pace) of reads from `node`, on the best rail that has one.

@@ -37,6 +37,8 @@ use tokio::time::Instant;
 
 /// No write starts this close to the expiry of a grant. Capped at a quarter of the grant's TTL.
 const EXPIRY_MARGIN: Duration = Duration::from_secs(3);
+/// A quicker Arm may have spent its time on opening a lane.
+const CONGESTED_ARM: Duration = Duration::from_millis(300);
 /// Longest pause that a shard can request.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// Requests for durable memory per doubling of the pause. This keeps the pause a fraction of the time already waited.
@@ -167,7 +169,7 @@ impl Opener<'_> {
         let until = self.deadline.min(Instant::now() + session.options.attempt_timeout);
         let arming = &self.status.arming;
         let granted = &grant;
-        let rails = &self.endpoints.rails;
+        let (endpoints, rails) = (self.endpoints, &self.endpoints.rails);
         let slab_index = self.request.slab_index;
         let deadline = self.deadline;
         let arms = statement.holders.iter().enumerate().map(|(copy, holder)| async move {
@@ -178,8 +180,13 @@ impl Opener<'_> {
             if let Some(record) = unprepared {
                 Box::pin(rails.prepare(&record, false, deadline.min(until))).await;
             }
+            let sent = Instant::now();
             let outcome = arm(session, granted, node, rails.for_slab(node, slab_index + copy), until).await;
-            if let Ok((_, has_rails)) = &outcome {
+            if let Ok((armed, has_rails)) = &outcome {
+                // A new path has no other sign that its connection to the lane will take long.
+                if sent.elapsed() >= CONGESTED_ARM {
+                    endpoints.flow(node, armed.rail, Direction::Write).record_round_trip(sent);
+                }
                 rails.note(node, *has_rails);
             }
             let outcome = outcome.map(|(armed, _)| armed);
@@ -204,8 +211,8 @@ impl Opener<'_> {
             {
                 no_room = Some(self.room.record(node, statement.slots.0, it.clone()));
             } else {
-                // The call may have waited behind this client's own writes.
-                if why != Fault::TimedOut || !self.endpoints.is_working(node, Direction::Write) {
+                // On full links, even a healthy node may not answer in time.
+                if Instant::now() < until || !self.endpoints.has_slow_path() {
                     self.endpoints.mark_failed(node);
                 }
                 last = format!("{node}: {why}");

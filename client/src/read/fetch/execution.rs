@@ -55,8 +55,8 @@ use tokio::{
     time::{Instant, sleep, sleep_until},
 };
 
-/// A hedge over a slow path must promise this many times the speed, because it starts from the first byte.
-const HEDGE_GAIN_MIN: u32 = 4;
+/// A hedge over a slow path must promise this many times the speed, because TCP divides a full link very unevenly.
+const HEDGE_GAIN_MIN: u32 = 16;
 
 /// What a plan shares with its hedges. Only `renewing` is held across an await.
 pub(crate) struct Batch<'a> {
@@ -442,7 +442,9 @@ impl<'e, 'a> Execution<'e, 'a> {
     /// Whether `hedge` may overtake the read of `run`. It cannot if its own paths are about as slow.
     fn may_gain(&self, run: &Run, began: Instant, hedge: &Plan) -> bool {
         let endpoints = &self.batch.fetcher.endpoints;
-        let own = endpoints.slow_pace(self.node(run)).unwrap_or_else(|| began.elapsed());
+        let heard_at = endpoints.last_completion(self.node(run), 0, Direction::Read).map_or(began, |at| at.max(began));
+        let own =
+            endpoints.slow_pace(self.node(run)).map_or_else(|| began.elapsed(), |pace| pace.max(heard_at.elapsed()));
         let mut paces = hedge.regions.iter().filter_map(|(region, _)| endpoints.slow_pace(region.node));
         paces.all(|other| other * HEDGE_GAIN_MIN < own)
     }

@@ -27,9 +27,6 @@ use tokio::time::Instant;
 /// How long a fast node may complete no read, excluding one transfer time, when another copy is available.
 const FAILOVER_TIMEOUT: Duration = Duration::from_millis(750);
 
-/// Another copy starts from the first byte, so a read that has advanced for this long first tries a new connection.
-const WORTH_KEEPING: Duration = Duration::from_secs(5);
-
 /// How one read is posted.
 #[derive(Clone, Copy)]
 pub(super) struct Posting {
@@ -60,8 +57,6 @@ impl Execution<'_, '_> {
         let (fetcher, deadline) = (self.batch.fetcher, self.batch.call.deadline);
         let flow = fetcher.endpoints.flow(self.node(run), source.rail(posting.slot), Direction::Read);
         let mut transfer = flow.transfer(once(0..part.len()));
-        // A stall is no reason to turn to another copy if the node has completed a read after this.
-        let mut stays_from = Instant::now() + WORTH_KEEPING;
         loop {
             // All operations time out together, however long each has waited for its turn.
             let wait = self.wait(run, part.len());
@@ -86,14 +81,9 @@ impl Execution<'_, '_> {
                 return Err(if is_working { CopyError::TooSlow } else { self.blame(run, source, error) });
             }
             deadline.follow(&flow.activity);
-            if error.is_timeout() && run.has_fallback {
-                if flow.activity.last_completion() < Some(stays_from) {
-                    // The other copy needs time of its own.
-                    deadline.record_progress();
-                    return Err(self.blame(run, source, error));
-                }
-                stays_from = Instant::now();
-            } else if deadline.left().is_zero() {
+            // Another copy starts from the first byte, so it gets only the second half of the time.
+            let silence = flow.activity.last_completion().map_or(Duration::ZERO, |at| at.elapsed());
+            if deadline.left() <= if run.has_fallback && error.is_timeout() { silence } else { Duration::ZERO } {
                 return Err(self.blame(run, source, error));
             }
             fetcher.session.control.pause(retry::pause(0)).await;
