@@ -160,6 +160,11 @@ impl Flow {
         Operation { flow: self, share: self.pages.begin(bytes) }
     }
 
+    /// The bytes that transfers may have in flight.
+    pub(crate) fn limit(&self) -> usize {
+        self.limiter.limit()
+    }
+
     /// `None` until an operation has measured it.
     pub(crate) fn pace(&self) -> Option<Pace> {
         self.state.lock().pace

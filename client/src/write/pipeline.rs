@@ -37,7 +37,16 @@ use crate::{
 use futures::{StreamExt as _, future::join_all, stream::FuturesUnordered};
 use quarry_fabric::{Pool, Span};
 use quarry_wire::{ids::NodeId, version::Version};
-use std::{collections::BTreeMap, ops::Range, pin::pin, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    ops::Range,
+    pin::pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit},
     time::Instant,
@@ -269,7 +278,9 @@ impl PutPipeline<'_> {
             let count = frames::part_len(&values[done..], self.pool.key.slot_size);
             let part = done..done + count;
             let slot = reservation.slots.start + u32::try_from(done).expect("slot indices fit in a u32");
-            if parts.len() >= round.parts_max(count * slot_size) {
+            while parts.len() >= round.parts_max(count * slot_size)
+                || (!parts.is_empty() && self.is_narrow(&reservation, count * slot_size))
+            {
                 written.extend(parts.next().await);
             }
             let built = self.build(&round.budget, &mut values[part.clone()], &mut placed);
@@ -317,6 +328,13 @@ impl PutPipeline<'_> {
         }
     }
 
+    /// Whether a holder's path takes less than a part at once. Further parts would then only queue there, and their other
+    /// copies would be wasted if the grant ended meanwhile.
+    fn is_narrow(&self, reservation: &Reservation, part_bytes: usize) -> bool {
+        let limit = |holder: &Arc<Armed>| self.endpoints.flow(holder.node, holder.rail, Direction::Write).limit();
+        reservation.slab.holders().iter().any(|holder| limit(holder) < part_bytes.min(frames::PART_BYTES))
+    }
+
     /// Waits for budget and window space, then builds the frames of one part.
     async fn build(
         &self,
@@ -357,6 +375,7 @@ impl PutPipeline<'_> {
         // A single write may busy-poll, since it delays no other part or copy.
         let may_be_share = self.pools.links.paths() > 1 && frames.bytes() as u64 > SHARE_BYTES_MIN / 2;
         let alone = holders.len() == 1 && values.len() == reservation.slots.len() && !may_be_share;
+        let is_void = &AtomicBool::new(false);
         let write = async |holder: &Armed| {
             let stripe = if rotation == 0 { 0 } else { rotation % self.endpoints.stripes(&holder.provider) };
             let writer = HolderWriter {
@@ -367,10 +386,14 @@ impl PutPipeline<'_> {
                 stripe,
                 deadline: self.deadline,
                 margin,
+                is_void,
             };
             let outcome = writer.write(slot, &frames, alone).await;
             if matches!(outcome, Err(WriteFailure::LaneLost(_))) {
                 self.pools.lane_lost(holder);
+            }
+            if matches!(outcome, Err(WriteFailure::TooSlow)) && holders.len() <= slab.needed() {
+                is_void.store(true, Ordering::Relaxed);
             }
             outcome
         };

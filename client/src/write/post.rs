@@ -106,6 +106,8 @@ pub(crate) struct HolderWriter<'a> {
     pub(crate) deadline: &'a Deadline,
     /// The time that the write leaves before the deadline.
     pub(crate) margin: Duration,
+    /// Set once another copy, which the commit would need, has been too slow.
+    pub(crate) is_void: &'a AtomicBool,
 }
 
 /// The frames of one write, and their place.
@@ -270,7 +272,7 @@ impl HolderWriter<'_> {
         // The end of the grant would void all that a write has sent, so it must not begin too late.
         let is_first = !write.has_begun.load(Ordering::Relaxed);
         let needed = pace.filter(|_| is_first).map(|per_mib| per_mib.mul_f64(whole_bytes as f64 / f64::from(1 << 20)));
-        if !slab.may_write_for(needed.unwrap_or_default()) {
+        if !slab.may_write_for(needed.unwrap_or_default()) || self.is_void.load(Ordering::Relaxed) {
             return Err(WriteFailure::TooSlow);
         }
         write.has_begun.store(true, Ordering::Relaxed);
