@@ -213,12 +213,18 @@ impl Flow {
 
     /// Waits until the first part of `bytes` fits the limit, but not beyond `deadline`.
     ///
-    /// If nothing completes for a while, the operation starts in spite of the limit. On a dead path it then times out
+    /// If the path no longer works, the operation starts in spite of the limit. On a dead path it then times out
     /// in the fabric. And a caller that has stopped polling its own operations cannot block the others.
     async fn admit(&self, ticket: Ticket, bytes: usize, deadline: Instant) -> Operation<'_> {
-        let wait = Wait::until(deadline).or_stalled_for(QUEUE_TIME).excusing(EXCUSE_MAX);
-        let admitted = wait.run(&self.activity, self.limiter.admit_as(ticket, bytes)).await;
-        Operation { flow: self, share: admitted.unwrap_or_else(|| self.limiter.begin(bytes)) }
+        let mut turn = pin!(self.limiter.admit_as(ticket, bytes));
+        loop {
+            let wait = Wait::until(deadline).or_stalled_for(QUEUE_TIME);
+            match wait.run(&self.activity, &mut turn).await {
+                Some(share) => return Operation { flow: self, share },
+                None if self.is_working() && Instant::now() < deadline => {}
+                None => return Operation { flow: self, share: self.limiter.begin(bytes) },
+            }
+        }
     }
 }
 

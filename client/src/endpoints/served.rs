@@ -83,6 +83,10 @@ impl Endpoints {
         let began = Instant::now();
         let traffic = Traffic::Transfer(Direction::Read);
         let activity = &self.flow(node, 0, Direction::Read).activity;
+        if wait.has_ended(activity) {
+            // The node would send the reply in vain. The reads that this one has waited for judge the path.
+            return Err(Fault::TimedOut);
+        }
         let read = async {
             let mut has_reconnected = false;
             loop {

@@ -77,6 +77,12 @@ impl Wait {
         quiet_since.checked_add(limit).map_or(self.deadline, |end| end.min(self.deadline))
     }
 
+    /// Whether an operation with this wait would not even start.
+    #[must_use]
+    pub fn has_ended(&self, activity: &Activity) -> bool {
+        Instant::now() >= self.end(activity)
+    }
+
     /// Awaits `future`. Returns `None` if the wait ends first.
     pub async fn run<T>(&self, activity: &Activity, future: impl Future<Output = T>) -> Option<T> {
         let mut future = pin!(future);

@@ -80,6 +80,10 @@ class Run:
 
         done = sum(cell.call_bytes * sum(call.done) / len(call.done) for call in calls)
         useful = done + spent["repaired"] / cell.workload.copies
+        more = {"repair's share": 1 - done / useful} if spent["repaired"] else {}
+        if done and cell.workload.is_write and cell.workload.operation in IN_MEMORY:
+            # No node admits these writers, so the switch drops some of their packets, which TCP then sends again.
+            more["arrived"] = spent["arrived"] / done
         return Figures(
             useful=cell.useful(useful, seconds),
             wire=spent["wire"] / done if done else float("inf"),
@@ -89,7 +93,7 @@ class Run:
             cpu_s=spent["cpu"],
             cpu_idle=spent["idle"] / seconds,
             errors=count_errors(calls),
-            more={"repair's share": 1 - done / useful} if spent["repaired"] else {},
+            more=more,
         )
 
     def during_repair(self) -> Figures:
@@ -122,6 +126,7 @@ class Run:
         is_write, links = self.cell.workload.is_write, counters()
         return {
             "wire": sum(links[host].sent if is_write else links[host].received for host in self.hosts),
+            "arrived": sum(links[node].received for node in self.rig.nodes),
             "disk": disk_bytes(self.rig.pids(), is_write),
             "cpu": _cpu_seconds(),
             "idle": idle_seconds(),

@@ -70,6 +70,7 @@ impl Execution<'_, '_> {
                 transfer.attempt(deadline.end(), read).await
             };
             let Err(error) = outcome else { return Ok(()) };
+            tracing::debug!(node = %self.node(run), ?error, "a read failed");
             let is_interrupted = matches!(error, ReadError::Stalled(_) | ReadError::Closed(_));
             let is_working = fetcher.endpoints.is_working(self.node(run), Direction::Read);
             // A full link can lock a connection out for much longer, and the last copy has no better alternative.

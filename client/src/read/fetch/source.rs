@@ -9,6 +9,7 @@ use quarry_fabric::{FabricError, OperationError, Wait};
 use tokio::time::Instant;
 
 /// Why a part was not read.
+#[derive(Debug)]
 pub(super) enum ReadError {
     /// This process or its host cannot use the fabric.
     Local(FabricError),
