@@ -6,7 +6,7 @@
 //! within two round trips, and then carry whole pages.
 //!
 //! A full link also silences single connections for seconds. Each completion therefore *excuses* a silence that is
-//! proportional to its own time, so only a slow path gets more time than a dead node is given.
+//! proportional to the silence before it, so only a slow path gets more time than a dead node is given.
 //!
 //! Reads and writes of values run as a [`Transfer`]. Staged reads only report their operations. See
 //! `docs/internals/slow-nodes.md` for all rules about slow and failed nodes.
@@ -36,7 +36,7 @@ const PAST_WEIGHT: u32 = 3;
 const MEASURED_MIN: (usize, Duration) = (256 << 10, Duration::from_millis(100));
 /// A path is slow if its last operation took this long, also per MiB in flight.
 const SLOW_FROM: Duration = Duration::from_millis(25);
-/// That time excuses this multiple, which covers four retransmissions of TCP.
+/// A silence excuses this multiple of itself, which covers four retransmissions of TCP.
 const EXCUSE_FACTOR: u32 = 16;
 const EXCUSE_MAX: Duration = Duration::from_secs(5);
 /// A path counts as working for this many excuses. That leaves time to try new connections.
@@ -68,6 +68,7 @@ struct State {
     part_bytes: usize,
     pace: Option<Pace>,
     is_slow: bool,
+    completed_at: Option<Instant>,
     excuse: Duration,
     works_until: Option<Instant>,
 }
@@ -122,6 +123,7 @@ impl Default for Flow {
             part_bytes: PAGE_PART_BYTES_FIRST,
             pace: None,
             is_slow: false,
+            completed_at: None,
             excuse: Duration::ZERO,
             works_until: None,
         };
@@ -187,6 +189,12 @@ impl Flow {
         state.is_working() && state.excuse >= EXCUSE_FACTOR * SLOW_FROM
     }
 
+    /// Whether the path works, and has not even been silent for unusually long.
+    pub(crate) fn is_moving(&self) -> bool {
+        let state = self.state.lock();
+        state.completed_at.is_some_and(|at| at.elapsed() < state.excuse.max(WORKING_MIN))
+    }
+
     pub(crate) fn works_until(&self) -> Option<Instant> {
         self.state.lock().works_until
     }
@@ -202,11 +210,12 @@ impl Flow {
         state.pace.filter(|_| state.is_slow && state.is_working()).map(|pace| pace.per_mib)
     }
 
-    /// Records a success that took the time `usual`. The excuse falls by a quarter at most, because the times on a full link
-    /// vary widely. A fast path thus forgets a delay within milliseconds.
+    /// Records a success that took the time `usual`. The excuse falls slowly, because a link that has stalled once will
+    /// again. A fast path still forgets a delay within milliseconds.
     fn excuse(&self, state: &mut State, usual: Duration, now: Instant) {
-        let earlier = if state.works_until > Some(now) { state.excuse * 3 / 4 } else { Duration::ZERO };
-        state.excuse = earlier.max(EXCUSE_MAX.min(EXCUSE_FACTOR * usual));
+        let silence = state.completed_at.replace(now).map_or(usual, |at| usual.min(now - at));
+        let earlier = if state.works_until > Some(now) { state.excuse * 15 / 16 } else { Duration::ZERO };
+        state.excuse = earlier.max(EXCUSE_MAX.min(EXCUSE_FACTOR * silence));
         state.works_until = Some(now + WORKING_MIN.max(EXCUSES_WHILE_WORKING * state.excuse));
         self.activity.excuse(now + state.excuse);
     }
@@ -437,7 +446,7 @@ mod tests {
             let link = Link::new();
             link.send(16 * MIB, mib_per_second).await;
             assert!(link.flow.is_working() && link.flow.slow_pace().is_some() == is_slow);
-            sleep(EXCUSE_MAX / 5).await;
+            sleep(QUEUE_TIME).await;
             assert_eq!(link.flow.activity.excused_until() > Some(Instant::now()), is_slow);
             sleep(EXCUSES_WHILE_WORKING * EXCUSE_MAX).await;
             assert!(!link.flow.is_working() && link.flow.slow_pace().is_none());

@@ -18,6 +18,9 @@ use std::{fmt, time::Duration};
 /// Rewrites after `StaleVersion` before it is reported.
 const STALE_MAX: u32 = 8;
 
+/// With less time, a put on full links would only time out on its new grant, and blame the holders.
+const SLOW_RETRY_MIN: Duration = Duration::from_secs(2);
+
 /// The pause before a retry that follows `earlier` pauses.
 pub(crate) fn pause(earlier: u32) -> Duration {
     BACKOFF.delay(earlier)
@@ -347,10 +350,14 @@ pub(crate) fn after_put(attempt: &AttemptResult, progress: &PutProgress) -> PutS
                 step => step,
             }
         }
-        AttemptResult::TooSlow => another_grant(
-            "the bytes were still leaving: the links are too slow for this timeout, or for one value within its grant"
-                .to_owned(),
-        ),
+        AttemptResult::TooSlow => {
+            let last = "the links are too slow for this timeout, or for one value within its grant".to_owned();
+            if progress.left < SLOW_RETRY_MIN {
+                PutStep::GiveUp(PutError::Deadline { last })
+            } else {
+                another_grant(last)
+            }
+        }
         AttemptResult::Resolved(Some(current)) if *current == own => PutStep::Done,
         AttemptResult::Resolved(_) => {
             indeterminate("the commit returned no outcome, and this version is not current".to_owned())

@@ -61,6 +61,8 @@ const PERMIT_BYTES: usize = 64;
 /// A Commit leaves `1 / RESOLVE_TIME_DIVISOR` of the remaining time for resolving an unknown outcome.
 const RESOLVE_TIME_DIVISOR: u32 = 6;
 
+/// On full links, writes end a tenth of their timeout early, but at most this long.
+const COMMIT_TIME_MAX: Duration = Duration::from_secs(1);
 /// A batch is slow once it has used 1/N of the time up to its deadline, or of its grant's lifetime.
 const SLOW_DIVISOR: u32 = 4;
 
@@ -372,6 +374,9 @@ impl PutPipeline<'_> {
         // A slow holder must leave time for a commit without it.
         let has_spare = holders.len() > slab.needed() && !self.deadline.is_moving();
         let margin = if has_spare { self.deadline.left() / RESOLVE_TIME_DIVISOR } else { Duration::ZERO };
+        // On a full link, the commit itself takes long.
+        let commit_time = COMMIT_TIME_MAX.min((self.deadline.end() - self.deadline.began()) / 10);
+        let margin = if self.endpoints.has_slow_path() { margin.max(commit_time) } else { margin };
         // A single write may busy-poll, since it delays no other part or copy.
         let may_be_share = self.pools.links.paths() > 1 && frames.bytes() as u64 > SHARE_BYTES_MIN / 2;
         let alone = holders.len() == 1 && values.len() == reservation.slots.len() && !may_be_share;

@@ -170,7 +170,7 @@ impl HolderWriter<'_> {
             if self.is_interruption(&error) {
                 deadline.follow(&write.flow.activity);
                 if Instant::now() + retry::pause(0) >= end {
-                    return Err(WriteFailure::TooSlow);
+                    return Err(if write.flow.is_moving() { WriteFailure::TooSlow } else { error });
                 }
                 if Instant::now() < self.until() {
                     session.control.pause(retry::pause(0)).await;
@@ -272,7 +272,8 @@ impl HolderWriter<'_> {
         // The end of the grant would void all that a write has sent, so it must not begin too late.
         let is_first = !write.has_begun.load(Ordering::Relaxed);
         let needed = pace.filter(|_| is_first).map(|per_mib| per_mib.mul_f64(whole_bytes as f64 / f64::from(1 << 20)));
-        if !slab.may_write_for(needed.unwrap_or_default()) || self.is_void.load(Ordering::Relaxed) {
+        let is_late = pace.is_some() && Instant::now() >= self.end();
+        if is_late || !slab.may_write_for(needed.unwrap_or_default()) || self.is_void.load(Ordering::Relaxed) {
             return Err(WriteFailure::TooSlow);
         }
         write.has_begun.store(true, Ordering::Relaxed);

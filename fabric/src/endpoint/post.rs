@@ -117,7 +117,7 @@ impl Core {
         if let Some(outcome) = op.take() {
             return outcome;
         }
-        tracing::warn!(peer = %peer.entry.address, "an operation did not complete by its deadline, closing its endpoint");
+        tracing::debug!(peer = %peer.entry.address, "an operation did not complete by its deadline, closing its endpoint");
         self.close_overdue();
         op.take().unwrap_or(Err(OperationError::Deadline))
     }

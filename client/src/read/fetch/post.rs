@@ -79,12 +79,12 @@ impl Execution<'_, '_> {
                 return Err(self.blame(run, source, error));
             }
             if Instant::now() + retry::pause(0) >= deadline.end() || fetcher.session.is_closing() {
-                return Err(if is_working { CopyError::TooSlow } else { self.blame(run, source, error) });
+                return Err(if flow.is_moving() { CopyError::TooSlow } else { self.blame(run, source, error) });
             }
             deadline.follow(&flow.activity);
-            // Another copy starts from the first byte, so it gets only the second half of the time.
+            // Another copy starts from the first byte, so it gets only the last two thirds of the time.
             let silence = flow.activity.last_completion().map_or(Duration::ZERO, |at| at.elapsed());
-            if deadline.left() <= if run.has_fallback && error.is_timeout() { silence } else { Duration::ZERO } {
+            if deadline.left() <= if run.has_fallback && error.is_timeout() { 2 * silence } else { Duration::ZERO } {
                 return Err(self.blame(run, source, error));
             }
             fetcher.session.control.pause(retry::pause(0)).await;
@@ -113,7 +113,7 @@ impl Execution<'_, '_> {
         let (mut stall, mut excused) = (attempt.min(deadline.silence_max()), deadline.silence_max());
         if run.has_fallback {
             stall = stall.min(FAILOVER_TIMEOUT);
-            excused = excused.min(deadline.end().saturating_duration_since(Instant::now())) / 2;
+            excused = excused.min(deadline.end().saturating_duration_since(Instant::now()) / 3);
         }
         if self.batch.has_journals {
             // Even a short deadline must leave time for the journals.
