@@ -8,7 +8,9 @@ use crate::{
     config::local_path::LocalPath,
     copiers::Copiers,
     endpoints::{
-        Endpoints, monitor,
+        Endpoints,
+        buffers::Buffers,
+        monitor,
         provider::LazyProvider,
         rails::{self, Rails, host::LocalRails},
         upkeep,
@@ -16,7 +18,6 @@ use crate::{
     limits::resources::Resources,
     read::{Reader, resolve::cache::Cache},
     session::{Session, reports},
-    weights::window::WindowMemory,
     write::Writer,
 };
 use parking_lot::Mutex;
@@ -31,6 +32,11 @@ use tokio::{runtime::Handle, time::Instant};
 
 /// Grace period for background tasks when the client is dropped, or is closed after its overall deadline.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
+
+/// The memory of a client's transfers of weights. It stays while the client has a model open, because new memory is slow
+/// to touch and to register.
+#[derive(Default, Debug)]
+pub(crate) struct WindowMemory(pub(crate) Mutex<Option<Arc<Buffers>>>);
 
 #[derive(Debug)]
 pub(crate) struct Shared {

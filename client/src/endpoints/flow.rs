@@ -12,7 +12,7 @@
 //! `docs/internals/slow-nodes.md` for all rules about slow and failed nodes.
 
 use crate::limits::limiter::{Limiter, Sample, Share, Ticket};
-use futures::{StreamExt as _, stream::FuturesUnordered};
+use futures::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
 use parking_lot::Mutex;
 use quarry_fabric::{Activity, OperationError, Wait};
 use std::{collections::VecDeque, mem, ops::Range, pin::pin, sync::Arc, time::Duration};
@@ -207,7 +207,7 @@ impl Flow {
     /// The time that one MiB takes, if the path is working but slow.
     pub(crate) fn slow_pace(&self) -> Option<Duration> {
         let state = self.state.lock();
-        state.pace.filter(|_| state.is_slow && state.is_working()).map(|pace| pace.per_mib)
+        if state.is_slow && state.is_working() { state.pace.map(|pace| pace.per_mib) } else { None }
     }
 
     /// Records a success that took the time `usual`. The excuse falls slowly, because a link that has stalled once will
@@ -256,11 +256,23 @@ impl Transfer<'_> {
         operate: impl Fn(Range<usize>) -> F,
     ) -> Result<(), E> {
         assert!(!mem::replace(&mut self.is_running, true), "an attempt follows a cancelled one");
-        let outcome = if self.missing.len() == 1 && self.missing[0].len() < OPERATION_BYTES_MIN {
+        let (flow, whole) = (self.flow, self.missing[0].clone());
+        let is_single = self.missing.len() == 1;
+        let is_small = is_single && whole.len() < OPERATION_BYTES_MIN;
+        let share =
+            if is_single && !is_small { flow.limiter.admit_as(self.ticket, whole.len()).now_or_never() } else { None };
+        let operation = share.filter(|share| share.amount == whole.len()).map(|share| Operation { flow, share });
+        let outcome = if is_small || operation.is_some() {
             let began = Instant::now();
-            operate(self.missing[0].clone()).await.inspect(|()| self.flow.record_round_trip(began))
+            let outcome = operate(whole).await;
+            match operation {
+                Some(operation) => operation.end(outcome.as_ref().err()),
+                None if outcome.is_ok() => flow.record_round_trip(began),
+                None => {}
+            }
+            outcome
         } else {
-            // Boxed to keep the futures of small calls small.
+            // Boxed to keep the futures of single operations small.
             Box::pin(self.attempt_in_parts(deadline, operate)).await
         };
         self.is_running = false;

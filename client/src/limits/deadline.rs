@@ -8,7 +8,7 @@
 //!
 //! Nothing moves a deadline back, or beyond the end that the application has set for the call.
 
-use crate::limits::TimeLimit;
+use crate::{error::CallError, limits::TimeLimit, session::Session};
 use parking_lot::Mutex;
 use quarry_fabric::{Activity, Wait};
 use std::{mem, pin::pin, time::Duration};
@@ -26,6 +26,19 @@ pub(crate) enum Timeout {
     WholeCall,
     /// For a call that is one step of a transfer whose length the application cannot foresee.
     TimeWithoutProgress,
+}
+
+impl Timeout {
+    /// The deadline of a call that starts now. Fails once the session is closing.
+    pub(crate) fn deadline(self, session: &Session) -> Result<Deadline, CallError> {
+        let at = session.deadline()?;
+        Ok(match self {
+            Self::WholeCall => Deadline::fixed(at),
+            Self::TimeWithoutProgress => {
+                Deadline { is_lenient: true, ..Deadline::moving(TimeLimit::new(&session.options, None)) }
+            }
+        })
+    }
 }
 
 #[derive(Debug)]
@@ -64,10 +77,6 @@ impl Deadline {
 
     pub(crate) fn moving(limit: TimeLimit) -> Self {
         Self { timeout: Some(limit.step), end: limit.end(), ..Self::fixed(limit.step()) }
-    }
-
-    pub(crate) fn lenient(limit: TimeLimit) -> Self {
-        Self { is_lenient: true, ..Self::moving(limit) }
     }
 
     pub(crate) fn with_setbacks(mut self, setbacks: u32) -> Self {
@@ -127,7 +136,7 @@ impl Deadline {
     /// Counts the timeout from the last completion of the transfers that this work waits behind, if progress counts.
     pub(crate) fn follow(&self, ahead: &Activity) {
         let counts = self.state.lock().setbacks_left > 0;
-        if let Some(at) = ahead.last_completion().filter(|_| counts) {
+        if counts && let Some(at) = ahead.last_completion() {
             self.restart_at(at);
         }
     }

@@ -267,7 +267,7 @@ impl Reader {
 
     /// The deadline of a call that begins now. Fails all gets if the session accepts no call.
     fn deadline_or_fail(&self, gets: &mut [PendingGet], timeout: Timeout) -> Option<Deadline> {
-        let deadline = self.session.deadline_for(timeout);
+        let deadline = timeout.deadline(&self.session);
         if let Err(error) = &deadline {
             for get in gets {
                 get.state = State::Done(Err(error.clone().into()));

@@ -16,10 +16,6 @@ pub(crate) mod view;
 use crate::{
     config::{locality::Locality, options::Options},
     error::CallError,
-    limits::{
-        TimeLimit,
-        deadline::{Deadline, Timeout},
-    },
     stats::Counters,
 };
 use bytes::Bytes;
@@ -80,15 +76,6 @@ impl Session {
             return Err(CallError::Closed);
         }
         Ok(self.options.deadline())
-    }
-
-    /// Like [`Self::deadline`], for a call that moves values.
-    pub(crate) fn deadline_for(&self, timeout: Timeout) -> Result<Deadline, CallError> {
-        let at = self.deadline()?;
-        Ok(match timeout {
-            Timeout::WholeCall => Deadline::fixed(at),
-            Timeout::TimeWithoutProgress => Deadline::lenient(TimeLimit::new(&self.options, None)),
-        })
     }
 
     /// Whether the client would rather miss than wait, as that of an inference engine does.

@@ -54,7 +54,7 @@ mod region;
 mod slices;
 mod tensor;
 mod threads;
-pub(crate) mod window;
+mod window;
 mod write;
 
 pub use error::WeightsError;

@@ -4,13 +4,13 @@ use super::{
     error::WeightsError,
     head::{Head, Reports, Trainer, VersionId, VersionInfo},
     keys::Keys,
-    window::WindowMemory,
 };
 use crate::{
     boxed,
     copiers::Copiers,
     namespace::Namespace,
     session::{Session, control::DIRECTORY},
+    shared::WindowMemory,
     types::Availability,
 };
 use bytes::Bytes;

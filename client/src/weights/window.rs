@@ -7,9 +7,8 @@ use super::{error::WeightsError, packs::Pack};
 use crate::{
     endpoints::buffers::{Buffer, Buffers},
     error::CallError,
-    shared::Shared,
+    shared::{Shared, WindowMemory},
 };
-use parking_lot::Mutex;
 use quarry_fabric::{FabricError, Pool};
 use std::{collections::VecDeque, iter::from_fn, sync::Arc};
 use tokio::task::{JoinError, JoinSet};
@@ -22,11 +21,6 @@ const BATCHES_MIN: usize = 4;
 const BATCHES_MAX: usize = 16;
 /// Only the pages that batches use take memory.
 const WINDOW_BYTES_MAX: usize = 256 << 20;
-
-/// The memory of a client's transfers. It stays while the client has a model open, because new memory is slow to touch
-/// and to register.
-#[derive(Default, Debug)]
-pub(crate) struct WindowMemory(Mutex<Option<Arc<Buffers>>>);
 
 /// The batches of one transfer that have not begun, and the memory for them.
 pub(super) struct Window {

@@ -271,7 +271,8 @@ impl HolderWriter<'_> {
         let pace = write.flow.slow_pace();
         // The end of the grant would void all that a write has sent, so it must not begin too late.
         let is_first = !write.has_begun.load(Ordering::Relaxed);
-        let needed = pace.filter(|_| is_first).map(|per_mib| per_mib.mul_f64(whole_bytes as f64 / f64::from(1 << 20)));
+        let mib = if is_first { whole_bytes as f64 / f64::from(1 << 20) } else { 0.0 };
+        let needed = pace.map(|per_mib| per_mib.mul_f64(mib));
         let is_late = pace.is_some() && Instant::now() >= self.end();
         if is_late || !slab.may_write_for(needed.unwrap_or_default()) || self.is_void.load(Ordering::Relaxed) {
             return Err(WriteFailure::TooSlow);
@@ -307,7 +308,7 @@ async fn watch(writer: HolderWriter<'_>, &Write { frames, flow, .. }: &Write<'_>
         let quiet_since = slab.last_contact(holder.node).unwrap_or(begun).max(begun);
         let mut probe_at = quiet_since + interval + transfer;
         if failed_probes == 0 {
-            let mut due = flow.activity.excused_until().filter(|_| !session.skips_silent_nodes());
+            let mut due = if session.skips_silent_nodes() { None } else { flow.activity.excused_until() };
             // Pages wait behind each other by design, and have no budget that a late probe could cost. The writes and
             // probes of the node's other slabs therefore also end their silence.
             if deadline.is_moving() {

@@ -135,7 +135,7 @@ impl Writer {
         timeout: Timeout,
     ) -> Vec<Result<Version, PutError>> {
         let count = items.len();
-        let deadline = match self.session.deadline_for(timeout) {
+        let deadline = match timeout.deadline(&self.session) {
             Ok(deadline) => deadline,
             Err(error) => return (0..count).map(|_| Err(PutError::from(error.clone()))).collect(),
         };
@@ -186,7 +186,7 @@ impl Writer {
         frames: Vec<(Key, Range<usize>)>,
         mode: PutMode,
     ) -> Vec<Result<Version, PutError>> {
-        let deadline = match self.session.deadline_for(Timeout::WholeCall) {
+        let deadline = match Timeout::WholeCall.deadline(&self.session) {
             Ok(deadline) => deadline,
             Err(error) => return frames.iter().map(|_| Err(PutError::from(error.clone()))).collect(),
         };

@@ -64,11 +64,14 @@ async fn an_unreachable_holder_costs_one_timeout_per_batch() {
     for result in blocks.put_many(items.collect()).await {
         result.unwrap();
     }
+    // Once the paths have proved fast, each value takes one operation.
+    assert!(blocks.get_many(&keys).await.iter().all(Result::is_ok));
+    let earlier = client.hedge_stats().wins;
     fake.close_reader(0);
     for (value, number) in blocks.get_many(&keys).await.into_iter().zip(0..) {
         assert!(value.unwrap().unwrap().bytes == content(number, BYTES));
     }
-    let waits = client.stats().fabric_failures + client.hedge_stats().wins;
+    let waits = client.stats().fabric_failures + client.hedge_stats().wins - earlier;
     assert!((1..=8).contains(&waits), "{waits}: only the first concurrent reads fail or lose to a hedge");
     client.close().await.unwrap();
 }

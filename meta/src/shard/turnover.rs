@@ -41,9 +41,10 @@ impl Turnover {
 
     /// Whether a grant must wait for the namespace's own quarantine. `can_borrow` says that nodes have unlent extents.
     pub(crate) fn must_wait(&self, state: &Shard, namespace: NamespaceId, can_borrow: bool, now: LogTime) -> bool {
-        let Some((used, limit)) = state.quota_usage(namespace).filter(|_| state.is_memory(namespace)) else {
+        if !state.is_memory(namespace) {
             return false;
-        };
+        }
+        let Some((used, limit)) = state.quota_usage(namespace) else { return false };
         let own = {
             let mut ledgers = self.0.lock();
             ledgers.retain(|known, _| state.is_memory(*known));
