@@ -23,10 +23,10 @@ use crate::{
     service,
     shard::{
         HostedShard,
-        allowance::{NodeBounds, PageRequest},
-        page_queue::{PageQueue, Writer},
+        allowance::{NodeBounds, SlabRequest},
         read_leases,
         read_leases::Leased,
+        write_queue::{WriteQueue, Writer},
     },
     space::reclaimer,
 };
@@ -134,17 +134,20 @@ impl SimDetector {
 }
 
 /// The production queue of one shard's leader, for slabs of one page in two copies.
-pub struct SimPageQueue {
-    queue: PageQueue,
-    request: PageRequest,
+pub struct SimWriteQueue {
+    queue: WriteQueue,
+    request: SlabRequest,
 }
 
-impl SimPageQueue {
+impl SimWriteQueue {
     /// The queue of one of `shards`, before nodes whose `memory_bytes` are full of cached values.
     #[must_use]
     pub fn new(nodes: impl Iterator<Item = NodeId>, memory_bytes: u64, shards: u32, slot_bytes: u64) -> Self {
         let nodes = nodes.map(|node| (node, NodeBounds::new(memory_bytes, 0, shards))).collect();
-        Self { queue: PageQueue::default(), request: PageRequest { slot_bytes, copies: 2, slots: 1, needed: 1, nodes } }
+        Self {
+            queue: WriteQueue::default(),
+            request: SlabRequest { slot_bytes, copies: 2, slots: 1, needed: 1, nodes },
+        }
     }
 
     /// Waits for a turn as `GrantPages` does. `place` gets the busy nodes, and returns the grant and its holders.

@@ -230,6 +230,28 @@ async fn a_wait_may_be_endless_but_ends_at_a_refusal_and_names_silent_servers() 
     assert!(matches!(refused, WeightsError::Refused { .. }) && refused.to_string().contains("a layer"), "{refused}");
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn large_values_of_the_class_memory_queue_at_their_shard_and_pass_a_dead_writer() {
+    let (cluster, models) = start(1).await;
+    let client = connect(&cluster, LocalPath::Off).await;
+    let cache = client.create_namespace(NamespaceSpec { copies: 1, ..NamespaceSpec::cache("cache") }).await.unwrap();
+    let raw = cluster.raw().await;
+    let must_wait = async |namespace: &Namespace, slot_size| {
+        let ttl = Duration::from_secs(30);
+        let params = GrantParams { namespace: namespace.info().id, slot_size, slots: 1, ttl, avoid: Vec::new() };
+        raw.must_wait(&params).await.unwrap()
+    };
+
+    assert!(!must_wait(&models, 32 << 20).await);
+    // One request passes after each pause, which doubles.
+    soon("a request waits", async || must_wait(&models, 1 << 20).await.then_some(())).await;
+    assert!(!must_wait(&models, 64 << 10).await);
+    for _ in 0..3 {
+        assert!(!must_wait(&cache, 32 << 20).await);
+    }
+    models.put("large", vec![7; 2 << 20]).await.unwrap();
+}
+
 /// Stores the value of `key` again, and then flips one bit of its payload on each of the `damaged` nodes.
 async fn damage(cluster: &TestCluster, models: &Namespace, key: &str, damaged: &[u64]) {
     let payload = models.get(key).await.unwrap().unwrap().bytes;

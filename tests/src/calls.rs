@@ -212,6 +212,18 @@ pub async fn grant_at_leader(metas: &[String], request: &v1::GrantRequest) -> Ca
     try_in_turn(metas, |connection| grant(connection, request.clone())).await
 }
 
+/// Like [`grant_at_leader`], for a writer that can wait in the shard's queue.
+///
+/// # Errors
+/// As [`at_leader`].
+pub async fn grant_in_queue(metas: &[String], request: v1::GrantRequest) -> CallResult<v1::GrantReply> {
+    let request = &v1::GrantWithRequest { grant: Some(request), waited_ms: Some(0), ..Default::default() };
+    let call = async |connection| {
+        reply(v1::durability_client::DurabilityClient::new(connection).grant_with(request.clone())).await
+    };
+    try_in_turn(metas, call).await
+}
+
 async fn try_in_turn<T, F: Future<Output = CallResult<T>>>(
     metas: &[String],
     mut call: impl FnMut(Connection) -> F,

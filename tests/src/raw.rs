@@ -166,6 +166,16 @@ impl RawWriter {
         Ok(Granted { grant, bytes: reply.grant })
     }
 
+    /// Requests a grant in the shard's queue, and returns whether it has to wait. An issued grant stays unused.
+    ///
+    /// # Errors
+    /// If the shard's leader refuses the request.
+    pub async fn must_wait(&self, params: &GrantParams) -> CallResult<bool> {
+        let (request, seen) = self.request_and_seen().await;
+        let request = v1::GrantRequest { needed_slots: params.slots, ..self.messages().grant(params, request, seen) };
+        Ok(calls::grant_in_queue(&self.metas, request).await?.queued.is_some())
+    }
+
     /// Requests one slot of `largest` bytes, falling back to smaller sizes. A single slot is granted wherever it fits.
     /// Multi-slot slabs shrink as memory fills, so exhausting memory with them would take thousands of grants.
     ///

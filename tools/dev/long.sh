@@ -86,8 +86,8 @@ run_long() {
             step many-readers "${python[@]}" tools/bench/sweep.py --workloads load origin --loads 256 --callers 256 --object 8
             step many-servers "${python[@]}" tools/bench/sweep.py --workloads follow get-many --loads 256 --callers 256 --object 8 --mib-s 50
             step limited-servers "${python[@]}" tools/bench/sweep.py --workloads follow --loads 256 --callers 256 --object 8 --mib-s 50 --limited
-            step many-trainers "${python[@]}" tools/bench/sweep.py --workloads publish put-many --loads 64 --callers 64 --object 6
-            step large-values "${python[@]}" tools/bench/sweep.py --workloads get-many --loads 32 --callers 8 --object 256 --value 32 --mib-s 48
+            step many-trainers "${python[@]}" tools/bench/sweep.py --workloads publish put-many --loads 256 --callers 256 --object 4 --mib-s 50
+            step large-values "${python[@]}" tools/bench/sweep.py --workloads get-many put-many --loads 32 --callers 32 --object 32 --value 32 --mib-s 24
             step teams "${python[@]}" tools/bench/sweep.py --teams
             step training "${python[@]}" tools/bench/training.py
             ;;

@@ -8,6 +8,13 @@
 //! A full link also silences single connections for seconds. Each completion therefore *excuses* a silence that is
 //! proportional to the silence before it, so only a slow path gets more time than a dead node is given.
 //!
+//! | the path | if | so that |
+//! | --- | --- | --- |
+//! | is *moving* | its silence is within the excuse | a call that runs out of time names no node |
+//! | is *working* | its silence is within three excuses | a timeout repeats the operation |
+//! | is *congested* | it is working, with an excuse of 400 ms or more | timeouts with other nodes prove nothing either |
+//! | is *slow* | its last operation took 25 ms per MiB | transfers use one connection, and are rarely hedged |
+//!
 //! Reads and writes of values run as a [`Transfer`]. Staged reads only report their operations. See
 //! `docs/internals/slow-nodes.md` for all rules about slow and failed nodes.
 
@@ -70,12 +77,15 @@ struct State {
     is_slow: bool,
     completed_at: Option<Instant>,
     excuse: Duration,
-    works_until: Option<Instant>,
 }
 
 impl State {
+    fn works_until(&self) -> Option<Instant> {
+        self.completed_at.map(|at| at + WORKING_MIN.max(EXCUSES_WHILE_WORKING * self.excuse))
+    }
+
     fn is_working(&self) -> bool {
-        self.works_until.is_some_and(|until| Instant::now() < until)
+        self.works_until().is_some_and(|until| Instant::now() < until)
     }
 }
 
@@ -125,7 +135,6 @@ impl Default for Flow {
             is_slow: false,
             completed_at: None,
             excuse: Duration::ZERO,
-            works_until: None,
         };
         Self {
             activity: Arc::default(),
@@ -196,7 +205,7 @@ impl Flow {
     }
 
     pub(crate) fn works_until(&self) -> Option<Instant> {
-        self.state.lock().works_until
+        self.state.lock().works_until()
     }
 
     /// Whether the path was slow when it last completed an operation, and that was after `since`.
@@ -213,10 +222,9 @@ impl Flow {
     /// Records a success that took the time `usual`. The excuse falls slowly, because a link that has stalled once will
     /// again. A fast path still forgets a delay within milliseconds.
     fn excuse(&self, state: &mut State, usual: Duration, now: Instant) {
+        let earlier = if state.is_working() { state.excuse * 15 / 16 } else { Duration::ZERO };
         let silence = state.completed_at.replace(now).map_or(usual, |at| usual.min(now - at));
-        let earlier = if state.works_until > Some(now) { state.excuse * 15 / 16 } else { Duration::ZERO };
         state.excuse = earlier.max(EXCUSE_MAX.min(EXCUSE_FACTOR * silence));
-        state.works_until = Some(now + WORKING_MIN.max(EXCUSES_WHILE_WORKING * state.excuse));
         self.activity.excuse(now + state.excuse);
     }
 

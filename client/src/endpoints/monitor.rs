@@ -92,7 +92,7 @@ async fn judge(session: &Session, prober: &Prober<'_>, node: NodeId, limits: Lim
     match prober.probe(node, deadline, limits.pause, timed_out).await {
         Ok(()) => None,
         // On full links, even a healthy node may not answer in time.
-        Err(_) if began.elapsed() >= limits.probe() && prober.endpoints.has_slow_path() => None,
+        Err(_) if began.elapsed() >= limits.probe() && prober.endpoints.has_congested_path() => None,
         Err(error) => proven_fault(paths, node, began, error),
     }
 }

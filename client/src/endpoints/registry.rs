@@ -123,6 +123,11 @@ impl Endpoints {
         self.flows.lock().get(&(node, rail, direction))?.activity.last_completion()
     }
 
+    /// When a read last succeeded on any rail of `node`.
+    pub(crate) fn last_read(&self, node: NodeId) -> Option<Instant> {
+        self.flows_of(node, Direction::Read).iter().filter_map(|flow| flow.activity.last_completion()).max()
+    }
+
     /// When an operation in `direction` last succeeded with any node.
     pub(crate) fn last_progress(&self, direction: Direction) -> Option<Instant> {
         let flows = self.flows.lock();
@@ -141,7 +146,7 @@ impl Endpoints {
     }
 
     /// Whether any path is [congested](Flow::is_congested), so that others may be full too. It makes the same exception.
-    pub(crate) fn has_slow_path(&self) -> bool {
+    pub(crate) fn has_congested_path(&self) -> bool {
         !self.session.skips_silent_nodes() && self.flows.lock().values().any(|flow| flow.is_congested())
     }
 

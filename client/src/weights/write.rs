@@ -19,9 +19,6 @@ use tokio::time::Instant;
 /// The memory of a deleted version is free again within this time, which may be longer than the client's timeout.
 const SPACE_WAIT: Duration = HORIZON_AHEAD.saturating_add(QUARANTINE);
 
-/// The attempts of a put on full links.
-const ATTEMPTS_MAX: u32 = 4;
-
 /// The slices of one rank, with their elements.
 struct Sources<'a> {
     layout: &'a Layout,
@@ -104,29 +101,21 @@ impl Sources<'_> {
     }
 }
 
-/// Repeats the puts that have waited for space or for full links. A key has only one content, so any repeat is safe.
+/// Repeats the puts that have waited for space. A key has only one content, so any repeat is safe.
 pub(super) async fn put(namespace: Namespace, mut items: Vec<PutItem>) -> Result<(), WeightsError> {
     let began = Instant::now();
-    for attempt in 1.. {
+    while !items.is_empty() {
         let results = namespace.put_many(items.clone()).await;
         let may_wait_for_space = began.elapsed() < SPACE_WAIT;
-        let may_wait_for_links = attempt < ATTEMPTS_MAX && namespace.shared().endpoints.has_slow_path();
         let mut waiting = Vec::new();
         for (item, result) in items.into_iter().zip(results) {
-            use PutError::{Deadline, Indeterminate, NoSpace, TooFewHolders};
             match result {
                 Ok(_) => {}
-                Err(NoSpace { retry_after: Some(_), .. }) if may_wait_for_space => waiting.push(item),
-                Err(Deadline { .. } | Indeterminate { .. } | TooFewHolders { .. }) if may_wait_for_links => {
-                    waiting.push(item)
-                }
+                Err(PutError::NoSpace { retry_after: Some(_), .. }) if may_wait_for_space => waiting.push(item),
                 Err(error) => return Err(error.into()),
             }
         }
         items = waiting;
-        if items.is_empty() {
-            break;
-        }
     }
     Ok(())
 }

@@ -2,7 +2,7 @@
 //!
 //! A holder that cannot be armed is avoided for a while, and skipped if enough others remain. The shard may grant fewer
 //! slots than requested when memory is short. `journal_room.rs` handles holders that lack journal space.
-//! A request for pages may have to wait in the shard's queue, and is repeated for as long as that advances.
+//! A request for pages or for the class `memory` may have to wait in the shard's queue, and is then repeated.
 
 use crate::{
     config::locality::Placement,
@@ -26,6 +26,7 @@ use quarry_proto::{refusal::Refusal, rpc, v1};
 use quarry_wire::{
     grant::{Grant, Purpose},
     ids::NodeId,
+    limits::GRANT_TTL_MAX,
     units::millis,
 };
 use std::{
@@ -47,6 +48,8 @@ const POLLS_PER_DOUBLING: u32 = 4;
 /// What the openings of a pool tell the puts that wait for them.
 #[derive(Debug, Default)]
 pub(crate) struct Status {
+    /// Whether the shard queues the pool's requests.
+    pub(crate) may_queue: bool,
     /// The holders whose reply to Arm is outstanding. A put that times out names them.
     pub(crate) arming: Mutex<BTreeSet<NodeId>>,
     pub(crate) progress: Arc<PoolProgress>,
@@ -78,7 +81,7 @@ pub(crate) async fn open(
         let (after, error) = match opener.try_open().await? {
             Step::Opened(slab) => return Ok(slab),
             Step::Retry(after, error) => (after, error),
-            // The waiting pages have deadlines of their own, and the request keeps its place until the last one leaves.
+            // The waiting puts have deadlines of their own, and the request keeps its place until the last one leaves.
             Step::Queued(error) if on_shortage(&error) && !session.is_closing() => {
                 opener.deadline = opener.deadline.max(Instant::now() + session.options.timeout);
                 continue;
@@ -146,7 +149,8 @@ impl Opener<'_> {
         avoid.extend(self.room.full_nodes());
         let requested_at = Instant::now();
         let request = SlabRequest { slots: self.room.slots(), ..self.request };
-        match request_grant(self.session, self.pool_key, request, &avoid, self.began, self.deadline).await {
+        let waited = if self.status.may_queue { Some(self.began.elapsed()) } else { None };
+        match request_grant(self.session, self.pool_key, request, &avoid, waited, self.deadline).await {
             Ok(Answer::Queued(queued)) => Ok(self.after_queued(&queued, requested_at)),
             Ok(Answer::Granted(grant)) if self.session.control.shards() != self.pool_key.shards => {
                 // The pipeline regroups the pool's values.
@@ -212,7 +216,7 @@ impl Opener<'_> {
                 no_room = Some(self.room.record(node, statement.slots.0, it.clone()));
             } else {
                 // On full links, even a healthy node may not answer in time.
-                if Instant::now() < until || !self.endpoints.has_slow_path() {
+                if Instant::now() < until || !self.endpoints.has_congested_path() {
                     self.endpoints.mark_failed(node);
                 }
                 last = format!("{node}: {why}");
@@ -241,9 +245,18 @@ impl Opener<'_> {
         Step::Opened(Slab::new(grant, armed, write_until, Arc::clone(&self.status.progress)))
     }
 
-    /// Passes the progress of the shard's queue on to the waiting pages.
+    /// Passes the progress of the shard's queue on to the waiting puts.
     fn after_queued(&self, queued: &v1::Queued, requested_at: Instant) -> Step {
-        if let Some(at) = queued.stored_ms_ago.and_then(|ms| Instant::now().checked_sub(Duration::from_millis(ms))) {
+        let stored_at = queued.stored_ms_ago.and_then(|ms| Instant::now().checked_sub(Duration::from_millis(ms)));
+        if !self.pool_key.terms.pages {
+            // A large value ahead may take its whole grant, and the shard sees no progress before its commit.
+            let excused_until = stored_at.unwrap_or(self.began).max(self.began) + GRANT_TTL_MAX;
+            self.status.progress.record_stored(excused_until.min(Instant::now()));
+            return Step::Queued(PutError::Deadline {
+                last: "waiting for earlier writes, which fill the links".to_owned(),
+            });
+        }
+        if let Some(at) = stored_at {
             self.status.progress.record_stored(at);
             if at >= requested_at {
                 self.session.counters.queue_advances.fetch_add(1, Ordering::Relaxed);
@@ -299,7 +312,7 @@ async fn request_grant(
     pool_key: SlabPoolKey,
     SlabRequest { slots, needed, width, sequence, .. }: SlabRequest,
     avoid: &BTreeSet<NodeId>,
-    waits_since: Instant,
+    waited: Option<Duration>,
     deadline: Instant,
 ) -> Result<Answer, CallError> {
     let shard = pool_key.shard.0;
@@ -321,8 +334,7 @@ async fn request_grant(
         on_host: session.locality.placement() == Placement::Host,
     };
     let Terms { copies, hold_ms, bulk, pages } = pool_key.terms;
-    let waited_ms = u32::try_from(millis(waits_since.elapsed())).unwrap_or(u32::MAX);
-    let waited_ms = if pages { Some(waited_ms) } else { None };
+    let waited_ms = waited.map(|waited| u32::try_from(millis(waited)).unwrap_or(u32::MAX));
     let make =
         |request| v1::GrantWithRequest { grant: Some(make(request)), copies: copies.into(), hold_ms, bulk, waited_ms };
     let call = if pages { rpc::grant_pages } else { rpc::grant_with };

@@ -9,8 +9,7 @@ use super::{
     pending::{Payload, PendingPut},
     pipeline::PutGroup,
     pool_key::SlabPoolKey,
-    slab::Reservation,
-    slab_pool::{Demand, SlabPool},
+    slab_pool::Demand,
 };
 use crate::{error::PutError, limits::deadline::Deadline, types::PutMode, write::put_options::Terms};
 use bytes::Bytes;
@@ -96,7 +95,7 @@ impl Writer {
 
         let began = Instant::now();
         let mut demand = Demand::new(&pool, 1);
-        let reservation = self.reserve_slot(&pool, &mut demand, deadline).await;
+        let reservation = pool.reserve(&self.pools, &mut demand, deadline).await;
         self.session.counters.awaiting_slab.add(began.elapsed());
         let reservation = reservation?;
         let slab = Arc::clone(&reservation.slab);
@@ -112,29 +111,6 @@ impl Writer {
             deadline.record_setback();
         }
         result
-    }
-
-    /// Waits for a slot for as long as the pages ahead advance.
-    async fn reserve_slot(
-        &self,
-        pool: &Arc<SlabPool>,
-        demand: &mut Demand,
-        deadline: &Deadline,
-    ) -> Result<Reservation, PutError> {
-        let wait = deadline.begin_wait();
-        loop {
-            let until = deadline.at();
-            let reserved = pool.reserve(&self.pools, demand, until).await;
-            deadline.credit(wait, pool.progress().last_for(deadline));
-            match reserved {
-                // The next attempt takes the pool of the key's new shard.
-                Err(_) if self.session.control.shards() != pool.key.shards => {
-                    return Err(PutError::Deadline { last: "the number of shards has changed".to_owned() });
-                }
-                Err(_) if (until..deadline.at()).contains(&Instant::now()) => {}
-                reserved => return reserved,
-            }
-        }
     }
 
     /// Creates small pages with one write per slab and copy. Returns for each whether it was created.

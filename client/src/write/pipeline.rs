@@ -229,7 +229,7 @@ impl PutPipeline<'_> {
             let builder = builder.expect("the semaphore is never closed");
             let began = Instant::now();
             let reserved =
-                while_driving(self.pool.reserve(self.pools, demand, self.deadline.at()), &mut batches, drop).await;
+                while_driving(self.pool.reserve(self.pools, demand, self.deadline), &mut batches, drop).await;
             self.session.counters.awaiting_slab.add(began.elapsed());
             let reservation = match reserved {
                 Ok(reservation) => reservation,
@@ -376,7 +376,7 @@ impl PutPipeline<'_> {
         let margin = if has_spare { self.deadline.left() / RESOLVE_TIME_DIVISOR } else { Duration::ZERO };
         // On a full link, the commit itself takes long.
         let commit_time = COMMIT_TIME_MAX.min((self.deadline.end() - self.deadline.began()) / 10);
-        let margin = if self.endpoints.has_slow_path() { margin.max(commit_time) } else { margin };
+        let margin = if self.endpoints.has_congested_path() { margin.max(commit_time) } else { margin };
         // A single write may busy-poll, since it delays no other part or copy.
         let may_be_share = self.pools.links.paths() > 1 && frames.bytes() as u64 > SHARE_BYTES_MIN / 2;
         let alone = holders.len() == 1 && values.len() == reservation.slots.len() && !may_be_share;

@@ -12,6 +12,7 @@ use crate::{
     config::locality::{Distance, Placement},
     endpoints::Endpoints,
     error::PutError,
+    limits::deadline::Deadline,
     session::{Session, calls::Scope},
     write::{
         deal::{Deal, Dealer, PATHS_MAX, Shortfall, Supply, slots_of_one},
@@ -88,7 +89,11 @@ impl SlabPools {
         if slab_pools.len() >= SLAB_POOLS_MAX {
             slab_pools.retain(|_, pool| Arc::strong_count(pool) > 1 || pool.has_slabs());
         }
-        Arc::clone(slab_pools.entry(key).or_insert_with(|| Arc::new(SlabPool::new(key, self.asks_for_host(key)))))
+        let new = || {
+            let may_queue = key.terms.pages || self.session.control.view().read().is_memory(key.namespace);
+            Arc::new(SlabPool::new(key, self.asks_for_host(key), open::Status { may_queue, ..Default::default() }))
+        };
+        Arc::clone(slab_pools.entry(key).or_insert_with(new))
     }
 
     /// Returns unused slabs before their idle timeout, because the cluster is short of memory.
@@ -277,7 +282,7 @@ impl Drop for Demand {
 }
 
 impl SlabPool {
-    fn new(key: SlabPoolKey, asks_for_host: bool) -> Self {
+    fn new(key: SlabPoolKey, asks_for_host: bool, status: open::Status) -> Self {
         let state = State {
             slabs: VecDeque::new(),
             usage: PoolUsage::default(),
@@ -296,7 +301,7 @@ impl SlabPool {
             key,
             state: Mutex::new(state),
             throttle: Throttle::new(key.terms.pages),
-            status: open::Status::default(),
+            status,
             host_paths: Mutex::new(asks_for_host.then_some(1)),
         }
     }
@@ -317,7 +322,7 @@ impl SlabPool {
     /// An opening that waits in the shard's queue is not stalled: a further one would only wait behind it.
     fn supply(&self, state: &State, dealer: Dealer, now: Instant) -> Supply {
         let mut supply = state.supply(dealer, now);
-        if self.key.terms.pages && self.status.arming.lock().is_empty() {
+        if self.status.may_queue && self.status.arming.lock().is_empty() {
             supply.opening += std::mem::take(&mut supply.stalled);
         }
         supply
@@ -362,8 +367,30 @@ impl SlabPool {
     }
 
     /// Reserves contiguous slots for as much of the next share of `demand` as fits in one slab, and reduces `demand`
-    /// accordingly. Opens slabs if necessary.
+    /// accordingly. Opens slabs if necessary. A deadline that moves does so for as long as the writes ahead advance.
     pub(crate) async fn reserve(
+        self: &Arc<Self>,
+        pools: &Arc<SlabPools>,
+        demand: &mut Demand,
+        deadline: &Deadline,
+    ) -> Result<Reservation, PutError> {
+        let wait = deadline.begin_wait();
+        loop {
+            let until = deadline.at();
+            let reserved = self.reserve_until(pools, demand, until).await;
+            deadline.credit(wait, self.progress().last_for(deadline));
+            match reserved {
+                // The next attempt takes the pool of the key's new shard.
+                Err(_) if pools.session.control.shards() != self.key.shards => {
+                    return Err(PutError::Deadline { last: "the number of shards has changed".to_owned() });
+                }
+                Err(_) if (until..deadline.at()).contains(&Instant::now()) => {}
+                reserved => return reserved,
+            }
+        }
+    }
+
+    async fn reserve_until(
         self: &Arc<Self>,
         pools: &Arc<SlabPools>,
         demand: &mut Demand,
@@ -431,9 +458,9 @@ impl SlabPool {
         let holders: Vec<String> = self.status.arming.lock().iter().map(ToString::to_string).collect();
         let cause = if !holders.is_empty() {
             format!("it is granted, but its holder {} has not replied", holders.join(" and "))
-        } else if self.key.terms.pages && self.status.progress.has_unstored_work() {
-            // The shard grants further pages only as earlier ones are stored, so its leader is not at fault.
-            "the holders have not yet stored earlier pages".to_owned()
+        } else if self.status.may_queue && self.status.progress.has_unstored_work() {
+            // The shard grants further slots only as earlier ones are stored, so its leader is not at fault.
+            "the holders have not yet stored earlier writes".to_owned()
         } else {
             session.control.leader_summary(self.key.shard.0)
         };

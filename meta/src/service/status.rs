@@ -87,7 +87,7 @@ impl StatusReporter {
         let timing = self.config.timing;
         let shards = self.groups.shards.iter().map(|shard| group_status(&shard.hosted, timing));
         let findings = self.liveness.findings();
-        let slow_writers = self.groups.shards.iter().flat_map(|shard| shard.page_queue.slow_hosts());
+        let slow_writers = self.groups.shards.iter().flat_map(|shard| shard.write_queue.slow_hosts());
         v1::StatusReply {
             node: self.config.node.0,
             cluster: cluster.into(),

@@ -1,4 +1,4 @@
-//! Decides how many bytes of pages the writers of one line may have in flight. No I/O; `page_queue` has the lines.
+//! Decides how many bytes of pages the writers of one line may have in flight. No I/O; `write_queue` has the lines.
 //!
 //! A node's *allowance* is a small floor plus what the node stores in [`QUEUE_MS`]. A granted page is then stored
 //! within seconds under any load, far below the timers that would discard it. Each shard measures only its own pages,
@@ -47,7 +47,7 @@ const IDLE_AFTER: Duration = Duration::from_secs(10);
 
 /// A request for a slab of pages.
 #[derive(Clone, Debug)]
-pub(crate) struct PageRequest {
+pub(crate) struct SlabRequest {
     pub(crate) slot_bytes: u64,
     pub(crate) copies: u64,
     pub(crate) slots: u32,
@@ -57,7 +57,7 @@ pub(crate) struct PageRequest {
     pub(crate) nodes: BTreeMap<NodeId, NodeBounds>,
 }
 
-impl PageRequest {
+impl SlabRequest {
     pub(crate) fn is_small(&self) -> bool {
         u64::from(self.needed) * self.slot_bytes <= SMALL_SLAB_BYTES
     }
@@ -143,7 +143,7 @@ impl Budget {
     }
 
     /// Sizes the allotment of a request that may pass.
-    fn into_allotment(self, request: &PageRequest, company: Company) -> Allotment {
+    fn into_allotment(self, request: &SlabRequest, company: Company) -> Allotment {
         let room = self.room(company);
         let others_wait = company.others > 0;
 
@@ -231,7 +231,7 @@ impl Allowance {
     pub(crate) fn allot(
         &mut self,
         now: Instant,
-        request: &PageRequest,
+        request: &SlabRequest,
         company: Company,
     ) -> Result<Allotment, Instant> {
         let budget = self.budget(now, request, company.namespaces);
@@ -247,7 +247,7 @@ impl Allowance {
     }
 
     /// Adds up the request's nodes. Waiting for a certain node would be wrong, because zones decide the holders too.
-    fn budget(&mut self, now: Instant, request: &PageRequest, namespaces: usize) -> Budget {
+    fn budget(&mut self, now: Instant, request: &SlabRequest, namespaces: usize) -> Budget {
         let mut budget = Budget { allowed: 0, used: self.allotted_bytes, busy: BTreeSet::new() };
         for (node, bounds) in &request.nodes {
             let load = self.nodes.entry(*node).or_default();

@@ -12,13 +12,13 @@ use super::{
     moves::MoveState,
     objects::ObjectWork,
     page_moves::PageMoves,
-    page_queue::PageQueue,
     read_leases::Horizon,
     reclaim::ReclaimState,
     slab_leases::SlabLeases,
     tier::TierWork,
     tree::TreeCache,
     turnover::Turnover,
+    write_queue::WriteQueue,
 };
 use crate::{
     calls::refusals,
@@ -51,7 +51,7 @@ pub(crate) struct HostedShard {
     /// The history from which each writer's home set is derived.
     pub(crate) homes: Homes,
     /// The writers of pages that wait for the disks.
-    pub(crate) page_queue: PageQueue,
+    pub(crate) write_queue: WriteQueue,
     /// Queues the durable grants that wait for memory, so that a freed slab does not make all of them plan again.
     slab_queue: Mutex<()>,
 
@@ -100,7 +100,7 @@ impl HostedShard {
             moves: MoveState::default(),
             drains: Drains::default(),
             page_moves: PageMoves::default(),
-            page_queue: PageQueue::default(),
+            write_queue: WriteQueue::default(),
             reclaim: ReclaimState::default(),
             loads: LoadQueue::default(),
             tier: TierWork::default(),

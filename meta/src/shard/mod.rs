@@ -12,7 +12,7 @@
 //! | `suspend` | whether a read may rely on the leader lease |
 //! | `tree` | the Merkle trees from which descriptors get their paths |
 //! | `homes` | the history from which home sets are derived |
-//! | `allowance`, `page_queue` | the pages that writers may have in flight, and the writers that wait |
+//! | `allowance`, `write_queue` | the pages that writers may have in flight, and the writers that wait |
 //! | `eviction`, `reclaim`, `moves` | the input to eviction, to the return of extents and to compaction |
 //! | `turnover` | when a namespace of the class `memory` waits for its own quarantine |
 //! | `victims` | proposing evictions, whose slabs get no lease meanwhile |
@@ -36,7 +36,6 @@ pub(crate) mod loads;
 mod moves;
 pub(crate) mod objects;
 mod page_moves;
-pub(crate) mod page_queue;
 mod pending_loads;
 mod pin_limit;
 pub(crate) mod read_leases;
@@ -52,6 +51,7 @@ mod turns;
 mod usage;
 mod victims;
 pub(crate) mod volatility;
+pub(crate) mod write_queue;
 
 pub(crate) use hosted_shard::HostedShard;
 pub(crate) use victims::VICTIMS_MAX;

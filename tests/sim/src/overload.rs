@@ -4,7 +4,7 @@
 //! together, and each rank keeps one page in flight. Ranks die with their pages, leaders lose their queues, and a
 //! neighbour saves through a slow link or with far more ranks.
 
-use quarry_meta::sim::SimPageQueue;
+use quarry_meta::sim::SimWriteQueue;
 use quarry_raft::sim;
 use quarry_sharing::Host;
 use quarry_wire::ids::{GrantId, NamespaceId, NodeId, Ordinal, WriterId};
@@ -63,7 +63,7 @@ impl Link {
 }
 
 struct Cluster {
-    queues: RefCell<Vec<Rc<SimPageQueue>>>,
+    queues: RefCell<Vec<Rc<SimWriteQueue>>>,
     disks: Vec<mpsc::UnboundedSender<oneshot::Sender<()>>>,
     grants: Cell<u64>,
     in_flight: Cell<u64>,
@@ -96,11 +96,11 @@ impl Cluster {
     }
 
     fn elect_leaders(&self, shards: u32) {
-        let queue = |_| Rc::new(SimPageQueue::new(self.nodes(), MEMORY_MIB << 20, shards, PAGE_MIB << 20));
+        let queue = |_| Rc::new(SimWriteQueue::new(self.nodes(), MEMORY_MIB << 20, shards, PAGE_MIB << 20));
         self.queues.replace((0..shards).map(queue).collect());
     }
 
-    fn queue(&self, rank: usize) -> Rc<SimPageQueue> {
+    fn queue(&self, rank: usize) -> Rc<SimWriteQueue> {
         let queues = self.queues.borrow();
         Rc::clone(&queues[rank % queues.len()])
     }

@@ -120,7 +120,7 @@ class Cell:
         checks = {
             "rate": figures.useful >= USEFUL_MIN * min(self.load, 1),
             "failures": may_shed or not figures.errors,
-            "bytes": may_shed or figures.more.get("arrived", figures.wire) <= BYTES_PER_COPY_MAX * self.workload.copies,
+            "bytes": may_shed or figures.wire <= BYTES_PER_COPY_MAX * self.workload.copies,
             "eviction": figures.more.get("evicted", 0) <= EVICTED_MAX,
             "KV stores": figures.more.get("stored", 1) >= STORED_MIN,
         }

@@ -81,9 +81,6 @@ class Run:
         done = sum(cell.call_bytes * sum(call.done) / len(call.done) for call in calls)
         useful = done + spent["repaired"] / cell.workload.copies
         more = {"repair's share": 1 - done / useful} if spent["repaired"] else {}
-        if done and cell.workload.is_write and cell.workload.operation in IN_MEMORY:
-            # No node admits these writers, so the switch drops some of their packets, which TCP then sends again.
-            more["arrived"] = spent["arrived"] / done
         return Figures(
             useful=cell.useful(useful, seconds),
             wire=spent["wire"] / done if done else float("inf"),
@@ -126,7 +123,6 @@ class Run:
         is_write, links = self.cell.workload.is_write, counters()
         return {
             "wire": sum(links[host].sent if is_write else links[host].received for host in self.hosts),
-            "arrived": sum(links[node].received for node in self.rig.nodes),
             "disk": disk_bytes(self.rig.pids(), is_write),
             "cpu": _cpu_seconds(),
             "idle": idle_seconds(),

@@ -442,7 +442,7 @@ impl<'e, 'a> Execution<'e, 'a> {
     /// Whether `hedge` may overtake the read of `run`. It cannot if its own paths are about as slow.
     fn may_gain(&self, run: &Run, began: Instant, hedge: &Plan) -> bool {
         let endpoints = &self.batch.fetcher.endpoints;
-        let heard_at = endpoints.last_completion(self.node(run), 0, Direction::Read).map_or(began, |at| at.max(began));
+        let heard_at = endpoints.last_read(self.node(run)).map_or(began, |at| at.max(began));
         let own =
             endpoints.slow_pace(self.node(run)).map_or_else(|| began.elapsed(), |pace| pace.max(heard_at.elapsed()));
         let mut paces = hedge.regions.iter().filter_map(|(region, _)| endpoints.slow_pace(region.node));

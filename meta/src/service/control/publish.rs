@@ -167,7 +167,7 @@ impl<'a> Batch<'a> {
         let done = shard.hosted.propose(ShardCommand::Publish(publish), deadline).await?;
         match done.outcome {
             ShardOutcome::Publish(outcomes) if outcomes.len() == slots.len() => {
-                shard.page_queue.settle(grant, slots.into_iter().zip(outcomes.iter().map(Result::is_ok)));
+                shard.write_queue.settle(grant, slots.into_iter().zip(outcomes.iter().map(Result::is_ok)));
                 let stored = outcomes.iter().filter(|outcome| **outcome == Ok(Committed::Applied)).count();
                 shard.record_commit(grant, (stored * copies) as u64, done.at);
                 let outcomes: Vec<_> = outcomes.into_iter().map(message).collect();

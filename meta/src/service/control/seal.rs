@@ -33,7 +33,7 @@ pub(super) async fn seal(
         ShardCommand::Version9(Version9Command::Seal { grant, fill, abandoned })
     };
     let done = shard.hosted.propose(command, deadline).await?;
-    shard.page_queue.seal(grant);
+    shard.write_queue.seal(grant);
     match done.outcome {
         ShardOutcome::Seal(Ok(_)) => Ok(v1::SealReply { applied_ms: done.at.0 }),
         ShardOutcome::Seal(Err(SealRefusal::UnknownGrant { grant })) => {

@@ -12,7 +12,7 @@ use crate::{
     groups::Groups,
     service::{
         control::{
-            grant::{Allocator, Contents},
+            grant::{Allocator, Contents, Waiter},
             probe::at_one_index,
         },
         messages,
@@ -126,12 +126,13 @@ impl Durability for DurabilityService {
     async fn grant_with(&self, request: Request<v1::GrantWithRequest>) -> Result<Response<v1::GrantReply>, Status> {
         let deadline = self.gate.deadline(&request);
         let caller = Caller::of(request.extensions());
+        let waiter = Waiter::of(request.get_ref(), quarry_trust::remote_host(&request));
         self.gate
             .call(async {
                 let terms = terms(request.get_ref())?;
                 let grant = required("grant", request.into_inner().grant)?;
                 caller.is_writer(convert::writer_id(&grant.writer)?, "GrantWith")?;
-                self.allocator.grant(grant, terms, Contents::Values, deadline).await
+                self.allocator.grant(grant, terms, Contents::Values, waiter, deadline).await
             })
             .await
     }

@@ -8,7 +8,7 @@ use crate::{
     calls::refusals::unexpected_outcome,
     replica::proposer::AppliedCommand,
     service::{
-        control::grant::Contents,
+        control::grant::{Contents, Waiter},
         validate::{check_not_deleted, terms},
     },
     shard::{HostedShard, objects::ObjectWork},
@@ -49,6 +49,7 @@ impl ObjectsService {
             return Err(Refusal::malformed("hold_ms", "0: the hold belongs to the object", request.hold_ms));
         }
         let mut terms = terms(&request)?;
+        let waiter = Waiter::of(&request, host);
         let grant = required("grant", request.grant)?;
         caller.is_writer(convert::writer_id(&grant.writer)?, "GrantPages")?;
         let (shard, policy) = self.enter(grant.shard, NamespaceId(grant.namespace), grant.seen, deadline).await?;
@@ -57,8 +58,7 @@ impl ObjectsService {
 
         // Without an origin no page awaits an upload, so the limit on such pages does not apply.
         let unuploaded_percent = if policy.origin.is_some() { Some(self.settings.unuploaded_percent) } else { None };
-        let contents = Contents::Pages { unuploaded_percent, waited_ms: request.waited_ms, host };
-        self.allocator.grant(grant, terms, contents, deadline).await
+        self.allocator.grant(grant, terms, Contents::Pages { unuploaded_percent }, waiter, deadline).await
     }
 
     pub(super) async fn renew_object(

@@ -1,4 +1,5 @@
-//! Makes the writers of pages wait for their turn at the shard's leader (decision 0086).
+//! Makes writers wait for their turn at the shard's leader (decision 0086). Here and in `allowance`, a *page* is a page
+//! of an object or a value of the class `memory`.
 //!
 //! A request passes two lines of a [`FairQueue`], each with an [`Allowance`] of its own: that of its host, and then that
 //! of its namespace. A host on a slow link thus takes only what it stores, and no namespace waits behind another.
@@ -6,7 +7,7 @@
 //! A call waits only briefly, and its writer then repeats it. A line is ordered by the time that each writer says it
 //! has waited. A writer thus keeps its place across calls and leaders, and one that leaves takes nothing with it.
 
-use super::allowance::{Allotment, Allowance, Company, GrantedSlab, PageRequest, Stored};
+use super::allowance::{Allotment, Allowance, Company, GrantedSlab, SlabRequest, Stored};
 use parking_lot::Mutex;
 use quarry_proto::v1;
 use quarry_sharing::{FairQueue, Host, LineId, SlowHosts, Transfer};
@@ -46,9 +47,9 @@ impl Writer {
     }
 }
 
-/// The writers that wait for a slab of pages in one shard.
+/// The writers that wait for a slab in one shard.
 #[derive(Default)]
-pub(crate) struct PageQueue(Mutex<State>);
+pub(crate) struct WriteQueue(Mutex<State>);
 
 #[derive(Default)]
 struct State {
@@ -61,20 +62,20 @@ struct State {
 }
 
 /// A call's place in a line, until it is dropped.
-struct Place<'a>(&'a PageQueue, LineId, Position);
+struct Place<'a>(&'a WriteQueue, LineId, Position);
 
 /// Bytes that count in a line until this is dropped.
-struct Allotted<'a>(&'a PageQueue, LineId, u64);
+struct Allotted<'a>(&'a WriteQueue, LineId, u64);
 
 /// The right to plan one slab.
 pub(crate) struct Turn<'a> {
-    queue: &'a PageQueue,
+    queue: &'a WriteQueue,
     writer: Writer,
     _allotted: [Allotted<'a>; 2],
     pub(crate) allotment: Allotment,
 }
 
-impl PageQueue {
+impl WriteQueue {
     /// Waits for the turn of a request that has already `waited`.
     ///
     /// # Errors
@@ -82,7 +83,7 @@ impl PageQueue {
     pub(crate) async fn wait(
         &self,
         writer: Writer,
-        mut request: PageRequest,
+        mut request: SlabRequest,
         waited: Duration,
         until: Instant,
     ) -> Result<Turn<'_>, v1::Queued> {
@@ -121,7 +122,7 @@ impl PageQueue {
         line: LineId,
         position: Position,
         writer: Writer,
-        request: &PageRequest,
+        request: &SlabRequest,
         until: Instant,
     ) -> Result<(Allotment, Allotted<'_>), v1::Queued> {
         let woken = Arc::new(Notify::new());
@@ -164,7 +165,7 @@ impl State {
         id: LineId,
         position: Position,
         writer: Writer,
-        request: &PageRequest,
+        request: &SlabRequest,
     ) -> Result<Allotment, Option<Instant>> {
         let is_shared = matches!(id, LineId::Namespace(_)) && !request.is_small();
         let is_newcomer = is_shared && self.is_newcomer(writer);
