@@ -84,10 +84,13 @@ run_long() {
             step sweep "${python[@]}" tools/bench/sweep.py --jobs 2
             step many-writers "${python[@]}" tools/bench/sweep.py --workloads save --loads 256 --callers 256 --object 8
             step many-readers "${python[@]}" tools/bench/sweep.py --workloads load origin --loads 256 --callers 256 --object 8
-            step many-servers "${python[@]}" tools/bench/sweep.py --workloads follow get-many --loads 256 --callers 256 --object 8 --mib-s 50
-            step limited-servers "${python[@]}" tools/bench/sweep.py --workloads follow --loads 256 --callers 256 --object 8 --mib-s 50 --limited
+            # The copies of nine values lie evenly on the three nodes.
+            step many-servers "${python[@]}" tools/bench/sweep.py --workloads follow get-many --loads 256 --callers 256 --object 9 --mib-s 50
+            step limited-servers "${python[@]}" tools/bench/sweep.py --workloads follow --loads 256 --callers 256 --object 9 --mib-s 50 --limited
             step many-trainers "${python[@]}" tools/bench/sweep.py --workloads publish put-many --loads 256 --callers 256 --object 4 --mib-s 50
-            step large-values "${python[@]}" tools/bench/sweep.py --workloads get-many put-many --loads 32 --callers 32 --object 32 --value 32 --mib-s 24
+            step large-gets "${python[@]}" tools/bench/sweep.py --workloads get-many --loads 32 --callers 32 --object 96 --value 32 --mib-s 72
+            # Two of these values fill an extent, so that the nodes have room for all.
+            step large-puts "${python[@]}" tools/bench/sweep.py --workloads put-many --loads 32 --callers 32 --object 30 --value 30 --mib-s 24
             step teams "${python[@]}" tools/bench/sweep.py --teams
             step training "${python[@]}" tools/bench/training.py
             ;;

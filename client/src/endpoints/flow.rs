@@ -219,6 +219,12 @@ impl Flow {
         if state.is_slow && state.is_working() { state.pace.map(|pace| pace.per_mib) } else { None }
     }
 
+    /// The time that one MiB is likely to take. After a late operation that holds even if the path no longer works.
+    pub(crate) fn expected_pace(&self) -> Option<Duration> {
+        let is_recent = |pace: &Pace| pace.late_at.is_some_and(|at| at.elapsed() < EXCUSES_WHILE_WORKING * EXCUSE_MAX);
+        self.pace().filter(is_recent).map(|pace| pace.per_mib).or_else(|| self.slow_pace())
+    }
+
     /// Records a success that took the time `usual`. The excuse falls slowly, because a link that has stalled once will
     /// again. A fast path still forgets a delay within milliseconds.
     fn excuse(&self, state: &mut State, usual: Duration, now: Instant) {
@@ -362,7 +368,9 @@ impl Operation<'_> {
         };
         state.part_bytes = sample(share.amount).fit(state.part_bytes, OPERATION_BYTES_MIN..=2 * share.amount);
         if share.queued >= MEASURED_MIN.0 || took >= MEASURED_MIN.1 {
-            state.pace = Some(Pace { per_mib, late_at: (took > QUEUE_TIME).then_some(now) });
+            // An operation that began just before a common timeout does not show that the path is prompt again.
+            let earlier = error.and(state.pace).and_then(|pace| pace.late_at);
+            state.pace = Some(Pace { per_mib, late_at: if took > QUEUE_TIME { Some(now) } else { earlier } });
         }
     }
 }
@@ -492,6 +500,19 @@ mod tests {
         assert_eq!(began.elapsed(), Duration::ZERO);
         admit().await;
         assert_eq!(began.elapsed(), QUEUE_TIME);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_path_that_has_only_timed_out_is_expected_to_be_slow_for_a_while() {
+        let flow = Flow::default();
+        let first = flow.begin(MIB);
+        advance(Duration::from_secs(1)).await;
+        for operation in [first, flow.begin(MIB)] {
+            operation.end(Some(&OperationError::Deadline));
+        }
+        assert_eq!((flow.slow_pace(), flow.expected_pace()), (None, Some(Duration::from_secs(1))));
+        advance(EXCUSES_WHILE_WORKING * EXCUSE_MAX).await;
+        assert_eq!(flow.expected_pace(), None);
     }
 
     #[tokio::test(start_paused = true)]

@@ -37,7 +37,7 @@ pub(crate) mod upkeep;
 
 pub(crate) use crate::session::paths::Direction;
 pub(crate) use registry::Endpoints;
-pub(crate) use served::ServedRegion;
+pub(crate) use served::{ServedLink, ServedRegion};
 pub(crate) use source::Source;
 pub(crate) use transfer::{Target, transfer_time};
 pub(crate) use transport::{LocalSource, Transport};

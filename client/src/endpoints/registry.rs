@@ -155,6 +155,11 @@ impl Endpoints {
         self.flows_of(node, Direction::Read).iter().filter_map(|flow| flow.slow_pace()).min()
     }
 
+    /// Likewise, their [expected pace](Flow::expected_pace).
+    pub(crate) fn expected_pace(&self, node: NodeId) -> Option<Duration> {
+        self.flows_of(node, Direction::Read).iter().filter_map(|flow| flow.expected_pace()).min()
+    }
+
     /// Over how many stripes this client can reach a node that uses `provider`.
     pub(crate) fn stripes(&self, provider: &str) -> usize {
         let own = self.provider.get().ok().filter(|own| is_same_provider(own, provider));

@@ -1,8 +1,9 @@
 //! Reads ranges of regions by calls, for a client that gets no read keys. The data node returns only the frames of the
 //! requested namespace, and the caller verifies them as it does after a one-sided read.
 //!
-//! Small ranges travel with the client's other calls. Large ones have connections of their own, so that commits do not
-//! queue behind them, and several cores share the work of TLS. Failures count against the node's path, as on the fabric.
+//! Small reads travel with the client's other calls. Large ones have connections of their own, so that commits do not
+//! queue behind them, several cores share the work of TLS, and a timeout can replace a connection that has stalled.
+//! Failures count against the node's path, as on the fabric.
 
 use super::{Direction, Endpoints};
 use crate::session::{Session, paths::Traffic, retry::Fault};
@@ -25,8 +26,8 @@ use tokio::{sync::Semaphore, time::Instant};
 
 /// With the connection for its other calls, a client then has the four that a node's default limits assume.
 const CONNECTIONS: usize = 3;
-/// The longest range that shares the connection of the other calls.
-const SMALL_BYTES_MAX: u32 = 64 << 10;
+/// The longest read that shares the connection of the other calls.
+const SMALL_BYTES_MAX: u64 = 64 << 10;
 /// The large reads that one node serves at once. More would only use up this client's share of the node's buffers.
 const LARGE_READS_MAX: usize = 8;
 /// The pause after a node has refused a read for lack of buffers, which other replies free within milliseconds.
@@ -50,6 +51,20 @@ pub(crate) struct ServedRegion {
     pub(crate) incarnation: Incarnation,
 }
 
+/// The connection that a read takes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum ServedLink {
+    Calls,
+    Own(usize),
+}
+
+impl ServedLink {
+    /// For all parts of a read of `whole_bytes`. Workers with consecutive numbers use different connections.
+    pub(crate) const fn for_read(whole_bytes: u64, worker: usize) -> Self {
+        if whole_bytes <= SMALL_BYTES_MAX { Self::Calls } else { Self::Own(worker % CONNECTIONS) }
+    }
+}
+
 impl Connections {
     pub(super) fn new(session: &Session) -> Self {
         let channels = |()| Channels::for_client(session.control.trust().clone(), session.options.attempt_timeout);
@@ -70,11 +85,11 @@ impl ServedRegion {
 }
 
 impl Endpoints {
-    /// Returns the unverified bytes of `range`. Workers with consecutive numbers use different connections.
+    /// Returns the unverified bytes of `range`.
     pub(crate) async fn read_served(
         &self,
         from: &ServedRegion,
-        worker: usize,
+        link: ServedLink,
         range: Range<u64>,
         deadline: Instant,
         wait: Wait,
@@ -92,7 +107,7 @@ impl Endpoints {
             loop {
                 let sent = Instant::now();
                 let until = deadline.min(sent + CALL_TIME_MAX);
-                match self.call_read_frames(node, worker, from.request(&range), until).await {
+                match self.call_read_frames(node, link, from.request(&range), until).await {
                     // The node is alive, so this must not look like a stall.
                     Err(fault) if is_busy(&fault) => {
                         activity.record();
@@ -131,21 +146,21 @@ impl Endpoints {
     async fn call_read_frames(
         &self,
         node: NodeId,
-        worker: usize,
+        link: ServedLink,
         request: v1::ReadFramesRequest,
         deadline: Instant,
     ) -> Result<Bytes, Fault> {
         let control = &self.session.control;
-        if request.range.is_some_and(|range| range.bytes <= SMALL_BYTES_MAX) {
+        let ServedLink::Own(number) = link else {
             return Ok(control.try_node(node, rpc::read_frames(&request), deadline).await?.bytes);
-        }
+        };
         let permits = {
             let mut permits = self.served.permits.lock();
             Arc::clone(permits.entry(node).or_insert_with(|| Arc::new(Semaphore::new(LARGE_READS_MAX))))
         };
         let _permit = permits.acquire().await.expect("the semaphore is never closed");
         let address = control.node_address(node, deadline).await?;
-        let link = self.served.channels[worker % CONNECTIONS].to(&address, Expect::data_node(node));
+        let link = self.served.channels[number].to(&address, Expect::data_node(node));
         let mut client = DataNodeClient::new(link.map_err(|status| Fault::of(&status))?)
             .max_decoding_message_size(MESSAGE_BYTES_MAX);
         let call = client.read_frames(with_timeout(request, deadline));

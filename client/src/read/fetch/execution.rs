@@ -445,7 +445,7 @@ impl<'e, 'a> Execution<'e, 'a> {
         let heard_at = endpoints.last_read(self.node(run)).map_or(began, |at| at.max(began));
         let own =
             endpoints.slow_pace(self.node(run)).map_or_else(|| began.elapsed(), |pace| pace.max(heard_at.elapsed()));
-        let mut paces = hedge.regions.iter().filter_map(|(region, _)| endpoints.slow_pace(region.node));
+        let mut paces = hedge.regions.iter().filter_map(|(region, _)| endpoints.expected_pace(region.node));
         paces.all(|other| other * HEDGE_GAIN_MIN < own)
     }
 

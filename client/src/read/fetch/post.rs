@@ -102,7 +102,7 @@ impl Execution<'_, '_> {
         let deadline = self.batch.call.deadline;
         // On a slow path, further connections would only add to the losses.
         let slot = if slot >= source.width() && flow.slow_pace().is_some() { slot % source.width() } else { slot };
-        source.read(self.batch.fetcher, slot, run.offset, part, (deadline.end(), wait)).await?;
+        source.read(self.batch.fetcher, slot, run, part, (deadline.end(), wait)).await?;
         deadline.record_operation(|| flow.works_until());
         Ok(())
     }

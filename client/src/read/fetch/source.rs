@@ -1,8 +1,8 @@
 //! Reads one part of a run into registered memory, so that `post.rs` can treat all transports alike.
 
-use super::{Fetcher, parts::Part};
+use super::{Fetcher, parts::Part, plan::Run};
 use crate::{
-    endpoints::{LocalSource, Transport, flow::Failure},
+    endpoints::{LocalSource, ServedLink, Transport, flow::Failure},
     session::retry::Fault,
 };
 use quarry_fabric::{FabricError, OperationError, Wait};
@@ -27,23 +27,24 @@ impl Failure for ReadError {
 }
 
 impl Transport {
-    /// Reads `part` of the run at `run_offset`. Workers with consecutive numbers use different connections.
+    /// Reads `part` of `run`. Workers with consecutive numbers use different connections.
     pub(super) async fn read(
         &self,
         Fetcher { endpoints, .. }: &Fetcher,
         worker: usize,
-        run_offset: u64,
+        run: &Run,
         Part { offset, bytes, local }: Part,
         (deadline, wait): (Instant, Wait),
     ) -> Result<(), ReadError> {
-        let start = run_offset + offset;
+        let start = run.offset + offset;
         match self {
             Self::Fabric(fabric) | Self::Local(LocalSource { fabric, .. }) => {
                 Ok(endpoints.read(fabric, worker, start, bytes, local, wait).await?)
             }
             Self::Served(region, _) => {
                 // Boxed to keep this future out of the one-sided reads.
-                let served = Box::pin(endpoints.read_served(region, worker, start..start + bytes, deadline, wait));
+                let link = ServedLink::for_read(run.bytes, worker);
+                let served = Box::pin(endpoints.read_served(region, link, start..start + bytes, deadline, wait));
                 local.fill(&served.await?).map_err(|_| ReadError::Failed("its reply has the wrong length".to_owned()))
             }
         }
