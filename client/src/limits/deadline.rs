@@ -134,9 +134,9 @@ impl Deadline {
     }
 
     /// Counts the timeout from the last completion of the transfers that this work waits behind, if progress counts.
-    pub(crate) fn follow(&self, ahead: &Activity) {
+    pub(crate) fn follow(&self, last_completion: Option<Instant>) {
         let counts = self.state.lock().setbacks_left > 0;
-        if counts && let Some(at) = ahead.last_completion() {
+        if counts && let Some(at) = last_completion {
             self.restart_at(at);
         }
     }

@@ -121,10 +121,11 @@ impl PendingGet {
         is_unleased && self.pinned.is_none() && self.renewal.as_ref().is_none_or(has_ended)
     }
 
-    /// Records the result of a renewal. Unless it names one of the known copies, the key must be resolved again.
+    /// Records the result of a renewal. If it names none of the known copies, the key must be resolved again. A failed
+    /// one changes nothing, so that a later one can save the bytes that are on their way.
     pub(crate) fn renew(&mut self, resolved: Resolved) {
-        let State::Found { found, .. } = &self.state else { return };
-        self.renewal = resolved.ok().flatten().filter(|it| it.shares_a_copy(found));
+        let (State::Found { found, .. }, Ok(resolved)) = (&self.state, resolved) else { return };
+        self.renewal = resolved.filter(|it| it.shares_a_copy(found));
         if self.renewal.is_none() {
             self.record_failure(CopyError::LeaseExpired);
         }
@@ -249,6 +250,16 @@ mod tests {
             lease_end: Duration::from_secs(lease_end),
             revocations: 0,
         })
+    }
+
+    #[test]
+    fn a_failed_renewal_can_be_repeated() {
+        let mut get = PendingGet::new(Key::new("key").unwrap(), None);
+        get.state = State::Found { found: location(1, &[(1, 7)], 5), tried: 0 };
+        get.renew(Err(final_error(None)));
+        assert!(get.needs_renewal(Duration::from_secs(5)));
+        get.renew(Ok(Some(location(1, &[(1, 7)], 9))));
+        assert_eq!(get.lease_end(0).as_secs(), 9);
     }
 
     #[test]

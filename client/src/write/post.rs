@@ -153,7 +153,7 @@ impl HolderWriter<'_> {
                 Ok(()) => return Ok(()),
                 Err(WriteFailure::TooSlow) => {
                     if !write.has_begun.load(Ordering::Relaxed) {
-                        deadline.follow(&write.flow.activity);
+                        deadline.follow(write.flow.activity.last_completion());
                     }
                     return Err(WriteFailure::TooSlow);
                 }
@@ -168,7 +168,7 @@ impl HolderWriter<'_> {
                 return Err(WriteFailure::LaneLost("its rail has failed".to_owned()));
             }
             if self.is_interruption(&error) {
-                deadline.follow(&write.flow.activity);
+                deadline.follow(write.flow.activity.last_completion());
                 if Instant::now() + retry::pause(0) >= end {
                     return Err(if write.flow.is_moving() { WriteFailure::TooSlow } else { error });
                 }

@@ -81,7 +81,7 @@ impl Execution<'_, '_> {
             if Instant::now() + retry::pause(0) >= deadline.end() || fetcher.session.is_closing() {
                 return Err(if flow.is_moving() { CopyError::TooSlow } else { self.blame(run, source, error) });
             }
-            deadline.follow(&flow.activity);
+            deadline.follow(flow.activity.last_completion());
             // Another copy starts from the first byte, so it gets only the last two thirds of the time.
             let silence = flow.activity.last_completion().map_or(Duration::ZERO, |at| at.elapsed());
             if deadline.left() <= if run.has_fallback && error.is_timeout() { 2 * silence } else { Duration::ZERO } {

@@ -4,6 +4,7 @@
 //! leases therefore does no harm, and a renewal starts only when a read needs it. It covers the whole batch.
 
 use super::{execution::Batch, plan::Frame};
+use crate::endpoints::Direction;
 use quarry_wire::key::Key;
 
 impl Batch<'_> {
@@ -32,6 +33,8 @@ impl Batch<'_> {
             let unleased = gets.iter().enumerate().filter(|(_, get)| get.needs_renewal(now));
             unleased.map(|(index, get)| (index, get.key.clone())).unzip()
         };
+        // The batch may have waited behind other reads for longer than its timeout.
+        call.deadline.follow(self.fetcher.endpoints.last_progress(Direction::Read));
         let resolves = &self.fetcher.resolves;
         let resolved = resolves.resolve(session, call.namespace, &keys, call.confirmation, call.deadline.at()).await;
 
