@@ -59,7 +59,7 @@ impl Workload {
             tasks: Vec::new(),
         };
         for worker in 0..6 {
-            let blocks = cluster.client().await.namespace(namespace).await.unwrap();
+            let blocks = cluster.client().await.namespace(namespace).await.unwrap().cached();
             let recorder = Recorder {
                 blocks,
                 history: Arc::clone(&work.history),
@@ -170,7 +170,7 @@ async fn history_stays_linearizable_across_leader_kills() {
     }
     // Read every key through a new client.
     let recorder = Recorder {
-        blocks: cluster.client().await.namespace(&blocks.info().name).await.unwrap(),
+        blocks: cluster.client().await.namespace(&blocks.info().name).await.unwrap().cached(),
         history: Arc::clone(&work.history),
         attempts: work.attempts,
         acknowledged: work.acknowledged,

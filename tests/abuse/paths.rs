@@ -83,7 +83,7 @@ async fn a_wrong_mtu(cluster: &TestCluster) {
     }
     let old = keys.clone();
     let plain = cluster.patient_client().await;
-    let plain_blocks = plain.namespace(&blocks.info().name).await.unwrap();
+    let plain_blocks = plain.namespace(&blocks.info().name).await.unwrap().cached();
     assert_eq!(unreachable(&plain, TIMEOUT).await, []);
 
     drop_packets(&format!("ip daddr {FABRIC} meta length > 1500"));

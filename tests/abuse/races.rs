@@ -119,9 +119,9 @@ async fn racing_creates_have_one_winner_and_reads_are_monotonic() {
     let cluster = TestCluster::start_small(2, 256 << 20).await;
     let (_one, blocks) = cluster.namespace().await;
     let other = cluster.client().await;
-    let theirs = other.namespace(&blocks.info().name).await.unwrap();
+    let theirs = other.namespace(&blocks.info().name).await.unwrap().cached();
     let watcher = cluster.client().await;
-    let seen_by = watcher.namespace(&blocks.info().name).await.unwrap();
+    let seen_by = watcher.namespace(&blocks.info().name).await.unwrap().cached();
     let writers = [blocks, theirs];
     let progress = Shared(Arc::new(Mutex::new(Progress { round: 0, step: 0, now: KeyState::Absent })));
     let stop = Arc::new(AtomicBool::new(false));

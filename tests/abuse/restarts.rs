@@ -87,8 +87,8 @@ async fn data_node_restarts_fail_no_read_of_a_value_with_a_live_copy() {
     let fresh = cluster.client().await;
     let name = &blocks.info().name;
     let readers = [
-        Reader::start(cached.namespace(name).await.unwrap(), 1),
-        Reader::start(cached.namespace(name).await.unwrap(), 64),
+        Reader::start(cached.namespace(name).await.unwrap().cached(), 1),
+        Reader::start(cached.namespace(name).await.unwrap().cached(), 64),
         Reader::start(fresh.namespace(name).await.unwrap().fresh(), 8),
     ];
     let raw = cluster.raw().await;

@@ -151,14 +151,19 @@ async fn rotations_fail_no_get_and_invalidate_the_old_read_key() {
         }
     }
     let others = [cluster.client().await, cluster.client().await];
-    let theirs = others[0].namespace(&single.info().name).await.unwrap();
+    let theirs = others[0].namespace(&single.info().name).await.unwrap().cached();
     let readers = [
         // Single-copy values leave these readers no fallback.
         Reader::start(&client, single.clone(), ReadApi::Get, &values),
         Reader::start(&client, single.clone(), ReadApi::GetIntoMany, &values),
         Reader::start(&others[0], theirs.clone(), ReadApi::GetMany, &values),
         Reader::start(&others[0], theirs.fresh(), ReadApi::GetInto, &values),
-        Reader::start(&others[1], others[1].namespace(&pairs.info().name).await.unwrap(), ReadApi::GetMany, &values),
+        Reader::start(
+            &others[1],
+            others[1].namespace(&pairs.info().name).await.unwrap().cached(),
+            ReadApi::GetMany,
+            &values,
+        ),
     ];
     for reader in &readers {
         reader.wait_for_more(GETS).await;

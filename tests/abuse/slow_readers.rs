@@ -251,7 +251,7 @@ async fn reader_stopped_past_its_lease_never_sees_reused_memory() {
     }
 
     let client = cluster.client().await;
-    let theirs = client.namespace(&blocks.info().name).await.unwrap();
+    let theirs = client.namespace(&blocks.info().name).await.unwrap().cached();
     for result in theirs.put_many(items(PutMode::Replace, true)).await {
         result.unwrap();
     }

@@ -82,7 +82,7 @@ async fn memory_of_dropped_clients_and_deleted_values_is_reclaimed() {
     assert!((40_000..60_000).contains(&after.committed), "two values on two nodes: {after:?}");
     let client = cluster.client().await;
     let name = client.list_namespaces().await.unwrap()[0].name.clone();
-    let blocks = client.namespace(&name).await.unwrap();
+    let blocks = client.namespace(&name).await.unwrap().cached();
     blocks.delete("deleted").await.unwrap();
     soon("the memory of a deleted value comes back", async || {
         let now = cluster.space().await;

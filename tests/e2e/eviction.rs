@@ -76,7 +76,7 @@ async fn memory_is_reused_many_times_under_a_reader_and_no_write_loses_its_lane(
     .await;
     let (writer, reader) = (cluster.patient_client().await, cluster.client().await);
     let blocks = create_namespace(&writer, 2, None).await;
-    let read = reader.namespace(&blocks.info().name).await.unwrap();
+    let read = reader.namespace(&blocks.info().name).await.unwrap().cached();
     let value = |number: u64| pattern(number % 32, BYTES);
     let values: Vec<bytes::Bytes> = (0..32).map(|number| value(number).into()).collect();
     let hot: Vec<Key> = (0..32).map(|number| key("0", number)).collect();

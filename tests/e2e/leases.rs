@@ -26,7 +26,7 @@ async fn leased_reader_sees_the_old_or_new_value_of_a_recreated_key() {
     let cluster = shared().await;
     let (client, blocks) = cluster.namespace().await;
     let reader = cluster.client().await;
-    let theirs = reader.namespace(&blocks.info().name).await.unwrap();
+    let theirs = reader.namespace(&blocks.info().name).await.unwrap().cached();
     let mut old = 0;
     for round in 0..20_u64 {
         let (first, second) = (pattern(2 * round, 30_000), pattern(2 * round + 1, 20_000));
@@ -99,7 +99,7 @@ async fn leases_delay_memory_reuse_and_probes_do_not() {
             ..Options::default()
         })
         .await;
-    let fast = short_timeout.namespace(&blocks.info().name).await.unwrap();
+    let fast = short_timeout.namespace(&blocks.info().name).await.unwrap().cached();
     // Each round fills the pool, starts probes or reads, deletes all keys and writes again.
     for leased in [false, true] {
         // If a Grant reply arrived after the client's timeout, that grant must expire and leave quarantine first.

@@ -67,7 +67,7 @@ async fn compaction_does_not_disturb_readers() {
     let name = blocks.info().name.clone();
     writer.close().await.unwrap();
     let client = cluster.client().await;
-    let blocks = client.namespace(&name).await.unwrap();
+    let blocks = client.namespace(&name).await.unwrap().cached();
     let mut before = Vec::new();
     for (_, key) in &kept {
         before.push(blocks.stat(key).await.unwrap().unwrap());

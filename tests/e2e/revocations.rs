@@ -91,7 +91,7 @@ async fn values_stay_readable_after_key_rotation_and_revocation() {
     for number in 0..32 {
         single.put(format!("key-{number}"), format!("value-{number}")).await.unwrap();
     }
-    let blocks = reader.namespace(&name).await.unwrap();
+    let blocks = reader.namespace(&name).await.unwrap().cached();
     let read_all = async || {
         for number in 0..32 {
             let value = blocks.get(format!("key-{number}")).await.unwrap().unwrap();
@@ -133,7 +133,7 @@ async fn values_stay_readable_after_key_rotation_and_revocation() {
     blocks.clone().fresh().get("key-0").await.unwrap().unwrap();
     read_all().await;
     let after = cluster.client().await;
-    let theirs = after.namespace(&name).await.unwrap();
+    let theirs = after.namespace(&name).await.unwrap().cached();
     theirs.put("after", "it").await.unwrap();
     assert_eq!(blocks.get("after").await.unwrap().unwrap().bytes, "it");
     for client in [reader, after] {

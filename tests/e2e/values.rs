@@ -159,11 +159,24 @@ async fn a_deleted_key_is_gone_and_can_be_created_again() {
 }
 
 #[tokio::test]
+async fn a_plain_get_sees_every_write_that_has_returned() {
+    let cluster = shared().await;
+    let (_client, blocks) = cluster.namespace().await;
+    let theirs = cluster.client().await.namespace(&blocks.info().name).await.unwrap();
+    for value in ["one", "two"] {
+        blocks.put_with("key", value, PutMode::Replace).await.unwrap();
+        assert_eq!(theirs.get("key").await.unwrap().unwrap().bytes, value);
+    }
+    blocks.delete("key").await.unwrap();
+    assert!(theirs.get("key").await.unwrap().is_none());
+}
+
+#[tokio::test]
 async fn fresh_get_bypasses_the_lease_cache() {
     let cluster = shared().await;
     let (_client, blocks) = cluster.namespace().await;
     let other = cluster.client().await;
-    let theirs = other.namespace(&blocks.info().name).await.unwrap();
+    let theirs = other.namespace(&blocks.info().name).await.unwrap().cached();
     let first = blocks.put("key", "one").await.unwrap();
     assert_eq!(theirs.get("key").await.unwrap().unwrap().version, first);
     let second = blocks.put_with("key", "two", PutMode::Replace).await.unwrap();

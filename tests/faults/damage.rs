@@ -115,7 +115,7 @@ async fn holder_drops_a_reported_copy_only_if_it_is_damaged() {
     while values.copies(&blocks, 1).await == 2 {
         assert!(clients.len() < 40, "forty clients read the other copy, or none reported the damage");
         let reader = cluster.client().await;
-        let theirs = reader.namespace(&blocks.info().name).await.unwrap();
+        let theirs = reader.namespace(&blocks.info().name).await.unwrap().cached();
         assert!(theirs.get(key(1)).await.unwrap().unwrap().bytes == pattern(1, BYTES));
         if reader.stats().damaged_copies > 0 {
             soon("the holder drops the copy", async || (reader.stats().dropped_copies == 1).then_some(())).await;

@@ -227,7 +227,7 @@ async fn a_second_copy_is_not_read_unless_its_signature_is_valid() {
     let (forger, _running) = Forger::start(real.metas.clone()).await;
     let cluster_of_forger = Cluster::new(real.uuid, real.root, vec![forger.own.clone()]).unwrap().without_tls();
     let client = patiently(Client::connect(cluster_of_forger, Options::default())).await.unwrap();
-    let theirs = patiently(client.namespace(&values.info().name)).await.unwrap();
+    let theirs = patiently(client.namespace(&values.info().name)).await.unwrap().cached();
     let get = async || {
         let pin = patiently(theirs.pin(&keys, Duration::from_secs(60))).await.unwrap();
         patiently(pin.get(&keys[0])).await

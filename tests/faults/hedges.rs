@@ -44,7 +44,7 @@ async fn every_kind_of_read_is_hedged_past_a_frozen_node() {
             let mut is_hedged = false;
             for _ in 0..40 {
                 let client = cluster.client().await;
-                let theirs = client.namespace(&blocks.info().name).await.unwrap();
+                let theirs = client.namespace(&blocks.info().name).await.unwrap().cached();
                 if is_connected {
                     values.read(&client, &theirs, into_buffers).await;
                 }

@@ -40,7 +40,7 @@ async fn data_node_restart_fails_no_read_and_fences_old_descriptors() {
     let raw = cluster.raw().await;
     // Cache the descriptors of both copies in a reader, and save the location of one copy.
     let reader = cluster.client().await;
-    let theirs = reader.namespace(&blocks.info().name).await.unwrap();
+    let theirs = reader.namespace(&blocks.info().name).await.unwrap().cached();
     read_all(&theirs, "before").await;
     let dead = Member::Data(101);
     let old =
@@ -154,7 +154,7 @@ async fn a_put_that_times_out_on_a_frozen_holder_names_it_and_not_the_leader() {
     let mut cluster = TestCluster::start_with(|spec| (spec.metas, spec.data_nodes) = (1, 2)).await;
     let name = create_namespace(&cluster.client().await, 2, Some(2)).await.info().name.clone();
     let options = Options { timeout: Duration::from_secs(4), attempt_timeout: TIMEOUT, ..Options::default() };
-    let blocks = cluster.client_with(options).await.namespace(&name).await.unwrap();
+    let blocks = cluster.client_with(options).await.namespace(&name).await.unwrap().cached();
     cluster.pause(Member::Data(102)).await.unwrap();
     let error = blocks.put("k", "value").await.unwrap_err();
     // On a busy machine, the shard may notice the silence before it grants a slab.

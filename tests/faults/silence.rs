@@ -50,7 +50,7 @@ async fn connect(cluster: &TestCluster, name: &str) -> (Client, Namespace) {
     let options = Options { timeout: NEVER, attempt_timeout: NEVER, idle: NEVER, ..Options::default() };
     let client = cluster.client_with(options).await;
     client.skip_silent_nodes(SILENCE_LIMIT);
-    let blocks = client.namespace(name).await.unwrap();
+    let blocks = client.namespace(name).await.unwrap().cached();
     (client, blocks)
 }
 

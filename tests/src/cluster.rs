@@ -348,5 +348,6 @@ pub async fn create_namespace(client: &Client, copies: u8, least: Option<u8>) ->
     let mut spec = NamespaceSpec::cache(&name);
     spec.copies = copies;
     spec.least = least;
-    limited::create_namespace(client, spec).await.expect("a unique name is available")
+    // A fresh get would never meet a descriptor that a fault has outdated.
+    limited::create_namespace(client, spec).await.expect("a unique name is available").cached()
 }

@@ -85,7 +85,7 @@ def put_raw(count: int) -> None:
 
 
 def get_raw(count: int) -> None:
-    assert client().namespace(NAMESPACE).get_into_many(raw_values(count)) == [MIB] * count
+    assert client().namespace(NAMESPACE).get_into_many(raw_values(count), fresh=False) == [MIB] * count
 
 
 def publish(size: Size) -> None:

@@ -104,7 +104,7 @@ def readers(_: argparse.Namespace) -> int:
 
     def read() -> tuple[quarry_store.Client, int]:
         client = connect()
-        values = (value for keys in batches * 2 for value in client.namespace(BLOCKS).get_many(keys))
+        values = (value for keys in batches * 2 for value in client.namespace(BLOCKS).get_many(keys, fresh=False))
         return client, sum(value is None for value in values)
 
     # The first reader also makes the node open its stripes, which all readers share.
@@ -141,7 +141,7 @@ class Host:
         try:
             cls.spaces[number].put_many(dict.fromkeys(keys, BLOCK))
             cls.written[number] = keys
-            values = cls.spaces[number].get_many(cls.written.get((number + 1) % len(cls.spaces), keys))
+            values = cls.spaces[number].get_many(cls.written.get((number + 1) % len(cls.spaces), keys), fresh=False)
             tally = Counter("hits" if value is not None and bytes(value) == BLOCK else "misses" for value in values)
         except quarry_store.QuarryError as error:
             tally = Counter([type(error).__name__])

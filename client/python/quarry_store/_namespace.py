@@ -108,7 +108,7 @@ def get(self: _Base, key: Key, *, fresh: bool | None = None, timeout: float | No
     """Returns the value, or `None` if the key does not exist.
 
     A `fresh` get sees every earlier write. Any other is faster, but may miss another client's replace or delete for
-    5 seconds. By default, a get is fresh in a durable namespace and not in a cache.
+    5 seconds. By default, a get is fresh.
 
     A value whose copies are all damaged raises `IntegrityError`, and a durable one without a copy `LostError`.
     """

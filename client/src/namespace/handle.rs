@@ -18,7 +18,7 @@ use crate::{
     write::{Put, put_options::PutOptions},
 };
 use bytes::Bytes;
-use quarry_wire::{grant::Class, key::Key, version::Version};
+use quarry_wire::{key::Key, version::Version};
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
 
@@ -34,10 +34,9 @@ use tokio::time::Instant;
 ///
 /// # Order
 ///
-/// Two writes of one key in the same `put_many` take effect in any order. A client reads its own writes: a get that
-/// starts after a put or delete has returned sees that write or a later one. Whether it sees the writes of *other*
-/// clients depends on the handle, which starts [`fresh`](Self::fresh) in a durable namespace and
-/// [`cached`](Self::cached) in a cache.
+/// Two writes of one key in the same `put_many` take effect in any order. A get that starts after a put or delete has
+/// returned sees that write or a later one. On a [`cached`](Self::cached) handle, that holds only for the client's own
+/// writes.
 #[derive(Clone, Debug)]
 pub struct Namespace {
     shared: Arc<Shared>,
@@ -49,8 +48,7 @@ pub struct Namespace {
 
 impl Namespace {
     pub(crate) fn new(shared: Arc<Shared>, info: NamespaceInfo) -> Self {
-        let fresh = info.class == Class::Durable;
-        Self { shared, info: Arc::new(info), fresh, timeout: Timeout::WholeCall, put_options: PutOptions::new() }
+        Self { shared, info: Arc::new(info), fresh: true, timeout: Timeout::WholeCall, put_options: PutOptions::new() }
     }
 
     /// Returns a handle whose gets and puts go on for as long as their bytes move.
@@ -82,14 +80,14 @@ impl Namespace {
     }
 
     /// Returns a handle whose gets see every write acknowledged before they start. Each asks a majority of the key's
-    /// shard. This is the default in a durable namespace.
+    /// shard. This is the default.
     #[must_use]
     pub fn fresh(&self) -> Self {
         Self { fresh: true, ..self.clone() }
     }
 
     /// Returns a handle whose gets ask no meta node while they have a [lease](crate::Options::lease) on the value. For
-    /// that long, they may miss another client's replace or delete. This is the default in a cache namespace.
+    /// that long, they may miss another client's replace or delete.
     #[must_use]
     pub fn cached(&self) -> Self {
         Self { fresh: false, ..self.clone() }

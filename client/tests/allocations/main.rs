@@ -67,7 +67,7 @@ impl Drop for ClusterProcess {
 async fn namespace(cluster: Cluster) -> (Client, Namespace) {
     let client = Client::connect(cluster, Options::default()).await.unwrap();
     let spec = NamespaceSpec { copies: 1, ..NamespaceSpec::cache("kv") };
-    let blocks = client.create_namespace(spec).await.unwrap();
+    let blocks = client.create_namespace(spec).await.unwrap().cached();
     (client, blocks)
 }
 

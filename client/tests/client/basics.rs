@@ -88,7 +88,7 @@ async fn own_writes_and_deletes_are_seen_at_once() {
 async fn fresh_gets_see_writes_of_other_clients() {
     let (fake, client, blocks) = cluster(2, Options::default()).await;
     let other = fake.connect(timeless()).await;
-    let theirs = other.namespace("kv").await.unwrap();
+    let theirs = other.namespace("kv").await.unwrap().cached();
     blocks.put("key", "one").await.unwrap();
     assert_eq!(&theirs.get("key").await.unwrap().unwrap().bytes[..], b"one");
     blocks.put_with("key", "two", PutMode::Replace).await.unwrap();

@@ -39,7 +39,7 @@ async fn stopped_cluster(copies: u8) -> (StoppedClock, FakeCluster, Client, Name
     let fake = FakeCluster::start_in_memory(copies.into()).await;
     let client = fake.connect(Options { entropy: Arc::new(Counter::default()), ..timeless() }).await;
     let spec = NamespaceSpec { copies, ..NamespaceSpec::cache("kv") };
-    let blocks = client.create_namespace(spec).await.unwrap();
+    let blocks = client.create_namespace(spec).await.unwrap().cached();
     (StoppedClock { _keeps_task: sender }, fake, client, blocks)
 }
 
@@ -115,7 +115,7 @@ async fn a_damaged_copy_is_reported_and_its_key_is_resolved_again() {
     // Each client picks its preferred copy at random.
     let (reader, theirs) = loop {
         let reader = fake.connect(timeless()).await;
-        let theirs = reader.namespace("kv").await.unwrap();
+        let theirs = reader.namespace("kv").await.unwrap().cached();
         assert!(theirs.get("key").await.unwrap().unwrap().bytes == content(1, 3000));
         if reader.stats().damaged_copies > 0 {
             break (reader, theirs);

@@ -47,7 +47,7 @@ async fn a_get_fails_over_from_an_unreachable_holder() {
     let short =
         Options { timeout: Duration::from_secs(2), attempt_timeout: Duration::from_millis(200), ..Options::default() };
     let other = fake.connect(short).await;
-    let theirs = other.namespace("kv").await.unwrap();
+    let theirs = other.namespace("kv").await.unwrap().cached();
     fake.close_reader(1);
     let result = theirs.get("key-1").await;
     assert!(matches!(result, Err(GetError::Unreachable { .. } | GetError::Deadline { .. })), "{result:?}");
@@ -98,7 +98,7 @@ async fn a_lease_expires_during_suspend() {
     let clock = Arc::new(JumpingClock::default());
     let fake = FakeCluster::start(2).await;
     let client = fake.connect(Options { clock: Arc::clone(&clock) as Arc<dyn Clock>, ..Options::default() }).await;
-    let blocks = client.create_namespace(NamespaceSpec::cache("kv")).await.unwrap();
+    let blocks = client.create_namespace(NamespaceSpec::cache("kv")).await.unwrap().cached();
     blocks.put("key", "value").await.unwrap();
     let resolves = || client.stats().control_calls.get("Resolve").copied().unwrap_or(0);
     blocks.get("key").await.unwrap().unwrap();
@@ -126,7 +126,7 @@ async fn a_newer_revocation_number_invalidates_cached_descriptors() {
     let (fake, client, _) = cluster(2, timeless()).await;
     let mut spec = NamespaceSpec::cache("lone");
     spec.copies = 1;
-    let lone = client.create_namespace(spec).await.unwrap();
+    let lone = client.create_namespace(spec).await.unwrap().cached();
     for number in 0..3 {
         lone.put(format!("key-{number}"), content(number, 3000)).await.unwrap();
     }

@@ -171,7 +171,7 @@ async fn status_tells_all_states_apart_in_both_classes() {
     }
     assert_eq!(values.status("other").await.unwrap(), None);
     fake.faults().journals.cold = false;
-    let cache = client.create_namespace(NamespaceSpec::cache("cache")).await.unwrap();
+    let cache = client.create_namespace(NamespaceSpec::cache("cache")).await.unwrap().cached();
     cache.put("key", "value").await.unwrap();
     let status = cache.status("key").await.unwrap().unwrap();
     assert_eq!((status.availability, status.resident.len(), status.journaled.len()), (Availability::Present, 2, 0));

@@ -118,7 +118,7 @@ async fn a_put_succeeds_with_the_minimum_number_of_copies() {
     let fake = FakeCluster::start(2).await;
     let client = fake.connect(Options::default()).await;
     let spec = NamespaceSpec { least: Some(1), ..NamespaceSpec::cache("easy") };
-    let blocks = client.create_namespace(spec).await.unwrap();
+    let blocks = client.create_namespace(spec).await.unwrap().cached();
     fake.faults().no_arm.insert(12);
     blocks.put("key", "value").await.unwrap();
     assert_eq!(fake.copies("key"), 1);

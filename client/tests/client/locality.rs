@@ -17,7 +17,7 @@ async fn a_client_reads_the_copy_on_its_host_and_else_one_in_its_zone() {
             let client = patiently(Client::builder(fake.cluster()).options(timeless()).locality(locality).connect())
                 .await
                 .unwrap();
-            let theirs = patiently(client.namespace("kv")).await.unwrap();
+            let theirs = patiently(client.namespace("kv")).await.unwrap().cached();
             assert_eq!(patiently(theirs.get(key)).await.unwrap().unwrap().bytes, "value");
             // On a busy host, a hedge or a timeout leads to a far copy.
             let is_delayed = client.hedge_stats().reads + client.stats().fabric_failures > 0;
@@ -45,7 +45,7 @@ async fn a_silent_node_does_not_delay_the_reads_of_a_call_at_another() {
     fake.close_reader(0);
     let hour = Duration::from_secs(3600);
     let reader = fake.connect(Options { timeout: hour, attempt_timeout: hour, ..timeless() }).await;
-    let blocks = reader.namespace("kv").await.unwrap();
+    let blocks = reader.namespace("kv").await.unwrap().cached();
     let get = tokio::spawn(async move { blocks.get_many(&keys).await });
     until("the values of the healthy node are read", || reader.stats().fabric_reads >= EACH).await;
     get.abort();

@@ -66,7 +66,7 @@ fn unhedged() -> NamespaceSpec {
 async fn cluster_with(nodes: u64, options: Options, spec: NamespaceSpec) -> (FakeCluster, Client, Namespace) {
     let fake = FakeCluster::start(nodes).await;
     let client = fake.connect(options).await;
-    let blocks = patiently(client.create_namespace(spec)).await.unwrap();
+    let blocks = patiently(client.create_namespace(spec)).await.unwrap().cached();
     (fake, client, blocks)
 }
 

@@ -24,7 +24,7 @@ fn calls(client: &Client, method: &str) -> u64 {
 async fn cluster_with_clock() -> (FakeCluster, Client, Namespace, Arc<JumpingClock>) {
     let (fake, clock) = (FakeCluster::start(2).await, Arc::new(JumpingClock::default()));
     let client = fake.connect(Options { clock: Arc::clone(&clock) as Arc<dyn Clock>, ..Options::default() }).await;
-    let blocks = client.create_namespace(unhedged()).await.unwrap();
+    let blocks = client.create_namespace(unhedged()).await.unwrap().cached();
     (fake, client, blocks, clock)
 }
 
@@ -225,7 +225,7 @@ async fn a_revocation_invalidates_only_the_pinned_copies_of_revoked_holders() {
     let (fake, client, blocks) = cluster(2, Options::default()).await;
     let mut spec = NamespaceSpec::cache("lone");
     spec.copies = 1;
-    let lone = client.create_namespace(spec).await.unwrap();
+    let lone = client.create_namespace(spec).await.unwrap().cached();
     lone.put("key", content(1, 3_000)).await.unwrap();
     let pin = lone.pin(&[key("key")], MINUTE).await.unwrap();
     pin.get("key").await.unwrap().unwrap();

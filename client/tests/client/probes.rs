@@ -35,7 +35,7 @@ async fn exists_many_stops_at_the_first_missing_key_across_shards() {
 async fn probes_bypass_the_descriptor_cache() {
     let (fake, client, blocks) = cluster(2, Options::default()).await;
     let other = fake.connect(timeless()).await;
-    let theirs = other.namespace("kv").await.unwrap();
+    let theirs = other.namespace("kv").await.unwrap().cached();
     let first = blocks.put("key", content(1, 100)).await.unwrap();
     theirs.get("key").await.unwrap().unwrap();
     let stat = theirs.stat("key").await.unwrap().unwrap();

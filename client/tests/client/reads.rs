@@ -194,7 +194,7 @@ async fn lease_expiry_at_any_step_of_a_read_forces_a_new_resolve() {
         let clock = Arc::new(JumpingClock::default());
         let fake = FakeCluster::start(2).await;
         let client = fake.connect(Options { clock: Arc::clone(&clock) as Arc<dyn Clock>, ..Options::default() }).await;
-        let blocks = client.create_namespace(unhedged()).await.unwrap();
+        let blocks = client.create_namespace(unhedged()).await.unwrap().cached();
         let keys = put(&blocks, 1, length).await;
         let resolves = || client.stats().control_calls.get("Resolve").copied().unwrap_or(0);
         for method in READ_METHODS {
@@ -225,7 +225,7 @@ async fn a_lease_starts_when_its_request_is_sent() {
     let clock = Arc::new(JumpingClock::default());
     let fake = FakeCluster::start(2).await;
     let client = fake.connect(Options { clock: Arc::clone(&clock) as Arc<dyn Clock>, ..Options::default() }).await;
-    let blocks = client.create_namespace(NamespaceSpec::cache("kv")).await.unwrap();
+    let blocks = client.create_namespace(NamespaceSpec::cache("kv")).await.unwrap().cached();
     let keys = put(&blocks, 1, SMALL).await;
     let resolves = || client.stats().control_calls.get("Resolve").copied().unwrap_or(0);
     for method in READ_METHODS {
@@ -258,7 +258,7 @@ async fn a_batch_that_outlasts_its_lease_completes_under_new_leases() {
         let fake = FakeCluster::start(2).await;
         let clock: Arc<dyn Clock> = Arc::<TickingClock>::default();
         let client = fake.connect(Options { clock, ..Options::default() }).await;
-        let blocks = client.create_namespace(NamespaceSpec::cache("kv")).await.unwrap();
+        let blocks = client.create_namespace(NamespaceSpec::cache("kv")).await.unwrap().cached();
         let keys = put(&blocks, 120, length).await;
         // The lease lasts about 40 clock readings, and each value and each operation takes one.
         fake.faults().lease_ms = Some(400);
@@ -279,7 +279,7 @@ async fn a_lease_too_short_for_any_read_fails_after_two_resolves() {
     let fake = FakeCluster::start(2).await;
     let clock: Arc<dyn Clock> = Arc::<TickingClock>::default();
     let client = fake.connect(Options { clock, ..Options::default() }).await;
-    let blocks = client.create_namespace(NamespaceSpec::cache("kv")).await.unwrap();
+    let blocks = client.create_namespace(NamespaceSpec::cache("kv")).await.unwrap().cached();
     let keys = put(&blocks, 20, SMALL).await;
     fake.faults().lease_ms = Some(10);
     let before = client.stats().control_calls.get("Resolve").copied().unwrap_or(0);
@@ -318,7 +318,7 @@ async fn concurrent_gets_share_resolves() {
     let (fake, client, blocks) = cluster(2, Options::default()).await;
     let keys = put(&blocks, 64, SMALL).await;
     let reader = fake.connect(Options::default()).await;
-    let theirs = reader.namespace("kv").await.unwrap();
+    let theirs = reader.namespace("kv").await.unwrap().cached();
     let resolves = || reader.stats().control_calls.get("Resolve").copied().unwrap_or(0);
     let gets = keys.iter().map(|key| theirs.get(key.as_bytes()));
     for (value, seed) in join_all(gets).await.into_iter().zip(0..) {

@@ -18,7 +18,7 @@ async fn single_copy_values() -> (FakeCluster, Client, Namespace, Vec<Key>) {
     let client = fake.connect(Options::default()).await;
     let mut spec = NamespaceSpec::cache("lone");
     spec.copies = 1;
-    let blocks = client.create_namespace(spec).await.unwrap();
+    let blocks = client.create_namespace(spec).await.unwrap().cached();
     let keys: Vec<Key> = (0..4).map(|number| Key::new(format!("key-{number}")).unwrap()).collect();
     for (number, key) in (0..).zip(&keys) {
         blocks.put(key.as_bytes(), content(number, BYTES)).await.unwrap();
@@ -58,7 +58,7 @@ async fn readers_wait_for_a_rotation_until_their_deadline() {
 
     let short = Options { timeout: Duration::from_millis(600), ..Options::default() };
     let short_client = fake.connect(short).await;
-    let theirs = short_client.namespace("lone").await.unwrap();
+    let theirs = short_client.namespace("lone").await.unwrap().cached();
     patiently(read_all(ReadMethod::Get, &short_client, &theirs, &keys)).await;
     fake.rotate(0);
     fake.faults().rotating = u32::MAX;

@@ -46,7 +46,7 @@ fn measure_each_stage() {
     for is_registered in [true, false] {
         let fake = servers.block_on(FakeCluster::start(1));
         let client = runtime.block_on(fake.connect(Options::default()));
-        let values = runtime.block_on(client.create_namespace(unhedged())).unwrap();
+        let values = runtime.block_on(client.create_namespace(unhedged())).unwrap().cached();
         let pool = client.buffers(2 * VALUES * VALUE_BYTES).unwrap();
         let filled = |_| {
             let mut buffer = pool.try_take(VALUE_BYTES).unwrap();

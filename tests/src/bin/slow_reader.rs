@@ -68,7 +68,7 @@ async fn main() {
         let line = line.expect("stdin is readable");
         let command: Value = serde_json::from_str(&line).expect("commands are JSON");
         let name = command["namespace"].as_str().expect("the command names a namespace");
-        let blocks = client.namespace(name).await.expect("the namespace exists");
+        let blocks = client.namespace(name).await.expect("the namespace exists").cached();
         let blocks = if command["fresh"] == true { blocks.fresh() } else { blocks };
         let keys = command["keys"].as_array().expect("the command names keys");
         let keys: Vec<Key> =

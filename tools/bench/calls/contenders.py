@@ -64,12 +64,12 @@ class Quarry:
             self.space.put_many(zip(keys, buffers, strict=True))
 
     def get(self, keys: list[str]) -> Sequence[Any]:
-        return [self.space.get(keys[0])] if len(keys) == 1 else self.space.get_many(keys)
+        return [self.space.get(keys[0], fresh=False)] if len(keys) == 1 else self.space.get_many(keys, fresh=False)
 
     def get_into(self, keys: list[str], buffers: list[Any], size: int) -> list[bool]:
         if len(keys) == 1:
-            return [self.space.get_into(keys[0], buffers[0]) is not None]
-        return [it is not None for it in self.space.get_into_many(zip(keys, buffers, strict=True))]
+            return [self.space.get_into(keys[0], buffers[0], fresh=False) is not None]
+        return [it is not None for it in self.space.get_into_many(zip(keys, buffers, strict=True), fresh=False)]
 
     def offer(self, keys: list[str], buffers: list[Any], size: int) -> int:
         try:

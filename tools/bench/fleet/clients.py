@@ -68,7 +68,7 @@ class Quarry(Client):
                 case "put":
                     return [it is not None for it in self.blocks.put_many(pairs)], None
                 case "get":
-                    return [it is not None for it in self.blocks.get_into_many(pairs)], None
+                    return [it is not None for it in self.blocks.get_into_many(pairs, fresh=False)], None
                 case "save":
                     return [self.objects.put(key, row) is not None for key, row in pairs], None
                 case "load":

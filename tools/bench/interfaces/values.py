@@ -54,7 +54,7 @@ def values(rig: Rig) -> None:
     rig.compare("values/put", lambda: ours.put_many(items), lambda: theirs.mset(items))
     rig.compare(
         "values/get",
-        lambda: ours.get_many(keys),
+        lambda: ours.get_many(keys, fresh=False),
         lambda: theirs.mget(keys),
         lambda found: list(map(bytes, found)) == list(items.values()),
     )

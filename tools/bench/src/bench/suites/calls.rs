@@ -54,10 +54,10 @@ pub(crate) async fn run(session: &mut Session) -> Result<(), BenchError> {
     let region_bytes = if session.tiny { TINY_REGION_BYTES } else { REGION_BYTES };
     let cluster = BenchCluster::start(&session.env, 1, region_bytes).await?;
     let client = cluster.client().await?;
-    let namespace = cluster.namespace(&client, "calls", 1).await?;
+    let namespace = cluster.namespace(&client, "calls", 1).await?.cached();
     // A writer's own puts change its descriptor cache, so cold gets have a client of their own.
     let reader = cluster.client().await?;
-    let cold = reader.namespace("calls").await?;
+    let cold = reader.namespace("calls").await?.cached();
     for (name, size, count) in SIZES {
         for batch in BATCHES {
             for kind in kinds {

@@ -70,7 +70,7 @@ pub(crate) async fn run(session: &mut Session) -> Result<(), BenchError> {
     }
     let cluster = BenchCluster::start(&session.env, 1, scale.region_bytes).await?;
     let client = cluster.client().await?;
-    let namespace = cluster.namespace(&client, "fabric", 1).await?;
+    let namespace = cluster.namespace(&client, "fabric", 1).await?.cached();
     let mut bench = Bench { cluster: &cluster, namespace: &namespace, raw: Raw::start(scale.raw_bytes)?, scale };
     for (size, bytes) in SIZES {
         let [put, get] = cases(size);

@@ -47,7 +47,7 @@ pub(in crate::bench) async fn run(session: &mut Session) -> Result<(), BenchErro
     let mut random = 1;
     for pid in pids.into_iter().cycle().take(CLIENTS_MAX as usize) {
         let client = cluster.client().await?;
-        let batch = Batch { namespace: client.namespace("frozen").await?, client: &client, source: &source };
+        let batch = Batch { namespace: client.namespace("frozen").await?.cached(), client: &client, source: &source };
         let mut misses = 0;
         while misses < MISSES_MAX && frozen.amount < wanted {
             let until = Instant::now() + RECOVERY;

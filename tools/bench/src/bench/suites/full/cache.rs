@@ -78,7 +78,7 @@ impl Cache {
         let cluster = BenchCluster::start_with(env, 1, shape.memory as u64, Some(1)).await?;
         let clients = [cluster.client().await?, cluster.client().await?];
         let writer = cluster.namespace(&clients[0], NAME, 1).await?;
-        let reader = clients[1].namespace(NAME).await?;
+        let reader = clients[1].namespace(NAME).await?.cached();
         let (least, most) = shape.mix.unwrap_or((shape.value_bytes, shape.value_bytes));
         let source = ValueSource::mixed(least, most);
         Ok(Self { case, shape, cluster, clients, writer, reader, source, tally: Tally::default() })
