@@ -106,7 +106,7 @@ async fn an_uploaded_object_that_another_program_replaces_shows_in_reads_and_lis
 }
 
 #[tokio::test]
-async fn a_slow_origin_holds_up_no_read_of_pages_and_its_replacement_still_shows() {
+async fn a_read_waits_for_a_slow_origin_but_not_for_one_that_is_down() {
     let rig = Rig::shared().await;
     let site = rig.site_with(Backend::S3, |spec| spec.revalidate_after(Duration::ZERO)).await;
     for key in ["kept", "replaced"] {
@@ -114,8 +114,9 @@ async fn a_slow_origin_holds_up_no_read_of_pages_and_its_replacement_still_shows
         site.assert_uploads(key, SMALL).await;
     }
     site.store.add_latency(Duration::from_millis(400));
+    site.assert_reads("kept", SMALL).await;
     site.store.put("replaced", "new").await;
-    soon("a get returns it", async || site.objects.get("replaced").await.unwrap().filter(|it| it == "new")).await;
+    assert_eq!(site.objects.get("replaced").await.unwrap().unwrap(), "new");
 
     // A read that waited for the origin would reach its timeout.
     site.store.add_latency(HOUR);

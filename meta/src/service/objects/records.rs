@@ -75,7 +75,7 @@ impl ObjectsService {
         if is_awaited {
             keys.record_awaited();
         } else {
-            self.revalidate(keys.shard, keys.namespace, &keys.keys, keys.revalidate_after, deadline).await;
+            self.revalidate(keys.shard, keys.namespace, &keys.keys, keys.revalidate_after, deadline).await?;
         }
         if wanted_lease.is_zero() {
             return self.stat_keys(&keys, None, deadline).await;

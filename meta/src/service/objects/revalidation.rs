@@ -4,11 +4,12 @@
 //! object, the leader evicts the pages, and clients then read the origin. After any other result the pages go on
 //! serving, so an object that was removed from the origin keeps its last copy.
 //!
-//! The stat waits briefly for its check, so that even the first read after a change sees it. While an origin is *slow*,
-//! no stat waits, and the result serves the later ones.
+//! The stat waits for its check, so that even the first read after a change sees it. While an origin is *down*, no stat
+//! waits, and the result serves the later ones.
 
 use super::ObjectsService;
 use crate::{
+    calls::refusals,
     objects::{Access, Origins},
     replica::hosted::Hosted,
     shard::HostedShard,
@@ -19,7 +20,7 @@ use quarry_meta_state::{
     Shard,
     shard::objects::{ObjectCommand, ObjectRecord},
 };
-use quarry_proto::v1;
+use quarry_proto::{refusal::Refusal, v1};
 use quarry_wire::{
     ids::NamespaceId,
     object::{ObjectKey, UploadState},
@@ -37,12 +38,11 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-/// An origin is slow after a check that took longer, or failed.
-const WAIT_MAX: Duration = Duration::from_millis(200);
+/// An origin is down after a check that takes longer, or fails. This fits into one attempt of a client.
+const WAIT_MAX: Duration = Duration::from_secs(2);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
-/// The most running checks of one namespace. A slow origin gets few, because the HEADs of puts queue behind them.
-const RUNNING_MAX: usize = 512;
-const RUNNING_SLOW_MAX: usize = 16;
+/// The most running checks of an origin that is down. Otherwise their waiting calls limit them.
+const RUNNING_DOWN_MAX: usize = 16;
 /// The schedule keeps at least this many ended checks, and at most twice as many. A forgotten one is repeated early.
 const REMEMBERED: usize = 1 << 17;
 
@@ -54,7 +54,7 @@ pub(crate) struct Revalidations {
 }
 
 impl ObjectsService {
-    /// Checks those of `keys` that the origin has not confirmed within `period`.
+    /// Checks those of `keys` that the origin has not confirmed within `period`. Refuses a call that cannot wait.
     pub(super) async fn revalidate(
         &self,
         shard: &HostedShard,
@@ -62,8 +62,8 @@ impl ObjectsService {
         keys: &[ObjectKey],
         period: Duration,
         deadline: Instant,
-    ) {
-        let Ok(log_now) = shard.hosted.log_now() else { return };
+    ) -> Result<(), Refusal> {
+        let log_now = shard.hosted.log_now()?;
         let records: Vec<_> = shard.hosted.read(|state| {
             let records = keys.iter().filter_map(|key| state.object(namespace, key));
             let is_cached = |it: &ObjectRecord| it.state() == Some(UploadState::Uploaded) && it.has_pages();
@@ -90,13 +90,16 @@ impl ObjectsService {
             });
         }
 
-        let halfway = now + deadline.saturating_duration_since(now) / 2;
         let wait = |mut check: Check| async move {
-            if timeout_at(halfway.min(check.began + WAIT_MAX), check.done.changed()).await.is_err() {
-                schedule.lock().slow.insert(namespace);
+            if timeout_at(check.began + WAIT_MAX, check.done.changed()).await.is_err() {
+                schedule.lock().down.insert(namespace);
             }
         };
-        join_all(awaited.into_iter().map(wait)).await;
+        // The rest of the time is for the reply, which names the cause.
+        let until = deadline - deadline.saturating_duration_since(now) / 8;
+        let checked = timeout_at(until, join_all(awaited.into_iter().map(wait))).await;
+        let why = "the origin has not yet confirmed that the object is current";
+        checked.map(drop).map_err(|_| refusals::not_ready(why, refusals::RETRY))
     }
 }
 
@@ -132,7 +135,7 @@ struct Schedule {
     /// When the ended checks began. A full `recent` replaces `older`.
     recent: BTreeMap<(NamespaceId, Version), Instant>,
     older: BTreeMap<(NamespaceId, Version), Instant>,
-    slow: BTreeSet<NamespaceId>,
+    down: BTreeSet<NamespaceId>,
 }
 
 #[derive(Clone)]
@@ -155,7 +158,7 @@ impl Schedule {
         if last.is_some_and(|began| now.saturating_duration_since(*began) < period) {
             return None;
         }
-        let limit = if self.slow.contains(&namespace) { RUNNING_SLOW_MAX } else { RUNNING_MAX };
+        let limit = if self.down.contains(&namespace) { RUNNING_DOWN_MAX } else { usize::MAX };
         let running = self.running.entry(namespace).or_default();
         if running.len() >= limit || running.contains_key(&version) {
             return None;
@@ -168,7 +171,7 @@ impl Schedule {
     /// The running check that a stat waits for.
     fn awaited(&self, namespace: NamespaceId, version: Version, now: Instant) -> Option<Check> {
         let check = self.running.get(&namespace)?.get(&version)?;
-        if self.slow.contains(&namespace) || now >= check.began + WAIT_MAX { None } else { Some(check.clone()) }
+        if self.down.contains(&namespace) || now >= check.began + WAIT_MAX { None } else { Some(check.clone()) }
     }
 
     /// Ends a check whose HEAD `took` this long, or failed.
@@ -180,9 +183,9 @@ impl Schedule {
         }
         self.recent.insert((namespace, version), check.expect("each check ends once").began);
         if took.is_some_and(|took| took <= WAIT_MAX) {
-            self.slow.remove(&namespace);
+            self.down.remove(&namespace);
         } else {
-            self.slow.insert(namespace);
+            self.down.insert(namespace);
         }
     }
 }
@@ -195,9 +198,9 @@ mod tests {
     const PERIOD: Duration = Duration::from_secs(5);
 
     #[test]
-    fn an_object_is_checked_once_per_period_and_no_stat_waits_for_a_slow_origin() {
+    fn an_object_is_checked_once_per_period_and_no_stat_waits_for_an_origin_that_is_down() {
         let (mut schedule, version, mut now) = (Schedule::default(), Version::default(), Instant::now());
-        // Each check is awaited if the one before it was quick.
+        // Each check is awaited if the one before it was answered in time.
         for (is_awaited, took) in [(true, Some(2 * WAIT_MAX)), (false, None), (false, Some(WAIT_MAX)), (true, None)] {
             assert!(schedule.begin(NAMESPACE, version, PERIOD, now).is_some());
             assert!(schedule.begin(NAMESPACE, version, Duration::ZERO, now).is_none(), "one check is running");
