@@ -67,6 +67,10 @@ async fn a_put_during_an_outage_keeps_its_pages_beyond_its_hold_and_a_clash_beco
             assert_eq!(site.put(key, SMALL).await.hold_left, None);
             site.assert_reads(key, SMALL).await;
         }
+        // A condition of the caller needs the origin's answer, even once the outage is known.
+        let claiming = site.objects.with_options(ObjectOptions::new().if_absent().timeout(Duration::from_secs(2)));
+        assert!(claiming.put("claim", "ours").await.unwrap_err().is_retryable());
+        site.objects.with_options(ObjectOptions::new().create_once()).put("save", "ours").await.unwrap();
 
         site.store.set_down(false);
         site.assert_uploads("free", SMALL).await;

@@ -5,6 +5,7 @@ use crate::{
     call::Call,
     connection::{Connection, close},
     failure::{Exception, Kind},
+    given::{Given, Limit},
     memory::Exported,
     namespace::Namespace,
     namespace_change,
@@ -47,7 +48,7 @@ impl Client {
 
     fn create_namespace(&self, spec: Spec, exist_ok: bool, timeout: Option<f64>) -> PyResult<Call> {
         let connection = self.0.get()?.clone();
-        let is_memory = spec.memory;
+        let (is_memory, has_copies) = (spec.memory, spec.copies.is_some());
         let spec = NamespaceSpec::try_from(spec)?;
         Call::new(timeout, async move {
             let created = if is_memory {
@@ -70,6 +71,12 @@ impl Client {
                 let message = format!("the namespace {:?} exists with another class", spec.name);
                 return Err(Exception::new(Kind::AlreadyExists, message));
             }
+            let info = namespace.info();
+            let mut given = Given::of(&spec.name);
+            given.compare("copies", has_copies.then_some(spec.copies), info.copies);
+            given.compare("min_copies", spec.least, info.least);
+            given.compare("quota_bytes", spec.quota_bytes.map(Limit::from), Limit(info.quota_bytes));
+            given.check()?;
             Ok(Namespace::new(namespace, connection))
         })
     }
@@ -160,6 +167,9 @@ const fn unuploaded(drop_unuploaded: bool) -> Unuploaded {
     if drop_unuploaded { Unuploaded::Drop } else { Unuploaded::Refuse }
 }
 
+/// The default number of copies.
+const COPIES: u8 = 2;
+
 /// The settings of a new namespace, from a dictionary.
 #[derive(FromPyObject)]
 #[pyo3(from_item_all)]
@@ -167,7 +177,7 @@ struct Spec {
     name: String,
     durable: bool,
     memory: bool,
-    copies: i128,
+    copies: Option<i128>,
     min_copies: Option<i128>,
     quota_bytes: Option<i128>,
 }
@@ -179,7 +189,7 @@ impl TryFrom<Spec> for NamespaceSpec {
         Ok(Self {
             name: spec.name,
             class: if spec.durable { Class::Durable } else { Class::Cache },
-            copies: number("copies", spec.copies)?,
+            copies: spec.copies.map_or(Ok(COPIES), |it| number("copies", it))?,
             least: spec.min_copies.map(|it| number("min_copies", it)).transpose()?,
             quota_bytes: spec.quota_bytes.map(|it| number("quota_bytes", it)).transpose()?,
         })

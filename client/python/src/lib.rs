@@ -18,6 +18,7 @@ mod call;
 mod client;
 mod connection;
 mod failure;
+mod given;
 mod loans;
 mod logs;
 mod memory;

@@ -308,7 +308,7 @@ def test_the_objects_of_the_origin_are_listed_and_read_but_not_deleted(objects: 
 
 def test_namespaces_and_arguments_are_checked(client: Client, namespace: Namespace, objects: Objects) -> None:
     assert client.objects(objects.name).origin == f"folder://{objects.name}"
-    assert client.create_objects(objects.name, origin=None, exist_ok=True).origin == objects.origin
+    assert client.create_objects(objects.name, exist_ok=True).origin == objects.origin
     with pytest.raises(qs.AlreadyExistsError):
         client.create_objects(objects.name)
     with pytest.raises(qs.AlreadyExistsError, match="holds objects"):

@@ -143,6 +143,26 @@ def test_exist_ok_opens_only_a_namespace_of_the_same_class(client: Client, names
     for options in ({}, {"durable": True, "exist_ok": True}):
         with pytest.raises(qs.AlreadyExistsError):
             client.create_namespace(namespace.name, **options)
+
+
+def test_exist_ok_refuses_each_given_setting_that_differs(client: Client, namespace: Namespace) -> None:
+    values = {"copies": (2, 1), "min_copies": (1, 2), "quota_bytes": (1 << 30, 1 << 31)}
+    objects = values | {
+        "origin": (f"folder://{namespace.name}/a", None),
+        "upload": ("manual", "auto"),
+        "ttl": (60.1, None),
+        "upload_rate": (1 << 30, None),
+        "upload_parts": (3, 4),
+        "revalidate_after": (0, 5),
+        "overwrite": (True, False),
+    }
+    for create, settings in ((client.create_namespace, values), (client.create_objects, objects)):
+        name, own = f"{namespace.name}-{len(settings)}", {setting: it for setting, (it, _) in settings.items()}
+        for given in (own, own, {}):
+            assert create(name, exist_ok=True, **given).name == name
+        for setting, (_, other) in settings.items():
+            with pytest.raises(qs.AlreadyExistsError, match=f"exists, but {setting} is [^,]*: leave"):
+                create(name, exist_ok=True, **{setting: other})
     with pytest.raises(qs.NamespaceNotFoundError):
         client.namespace("missing")
 

@@ -190,7 +190,7 @@ impl Objects {
     /// [`overwrites`](Self::overwrites), the last one does, and only another program's object takes a key.
     ///
     /// If the origin stays unavailable for some seconds, the put goes on unchecked. Its object then gets no hold, and
-    /// comes into conflict if the origin turns out to have the key.
+    /// comes into conflict if the origin turns out to have the key. With [`ObjectOptions::if_absent`], it fails instead.
     ///
     /// # Errors
     /// [`ObjectError::Exists`] if the cluster or the origin has the key; [`ObjectError::DeletePending`] if a delete of

@@ -130,6 +130,8 @@ pub struct ObjectOptions {
     /// Set only by `begin_multipart`.
     pub(crate) multipart: bool,
     pub(crate) if_absent: bool,
+    /// Whether the put fails if the origin cannot say that the key is free.
+    pub(crate) needs_check: bool,
     pub(crate) if_version: Option<Version>,
     pub(crate) if_etag: Option<String>,
     pub(crate) copies: Option<u8>,

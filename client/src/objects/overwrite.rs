@@ -8,9 +8,16 @@ use quarry_wire::{object::ObjectKey, version::Version};
 use tokio::time::Instant;
 
 impl ObjectOptions {
-    /// Makes a put fail with [`ObjectError::Exists`] if the key has an object, as it does without the namespace's
-    /// option overwrite. Replaces [`if_version`](Self::if_version).
+    /// Makes a put fail with [`ObjectError::Exists`] if the key has an object, and with [`ObjectError::Origin`] if the
+    /// origin cannot say. Replaces [`if_version`](Self::if_version).
     pub const fn if_absent(mut self) -> Self {
+        self.needs_check = true;
+        self.create_once()
+    }
+
+    /// Makes a put act as it does without the namespace's option overwrite. Unlike [`if_absent`](Self::if_absent), it goes
+    /// on while the origin is unavailable, and its upload then ends in a conflict if the key was taken.
+    pub const fn create_once(mut self) -> Self {
         self.if_absent = true;
         self.if_version = None;
         self
@@ -21,7 +28,7 @@ impl ObjectOptions {
     ///
     /// A delete, in any namespace, fails in the same way if the key has another object.
     pub const fn if_version(mut self, version: Version) -> Self {
-        self.if_absent = false;
+        (self.if_absent, self.needs_check) = (false, false);
         self.if_version = Some(version);
         self
     }
@@ -55,8 +62,8 @@ impl Objects {
     /// Checks the condition of a multipart upload that is about to publish the version `own`. The shard cannot check it
     /// against an object that only the origin has.
     pub(super) async fn check_origin_only(&self, key: &ObjectKey, own: Version) -> Result<(), ObjectError> {
-        let ObjectOptions { if_absent, if_version, .. } = *self.options;
-        if if_version.is_none() && !(if_absent && self.overwrites()) {
+        let ObjectOptions { if_absent, if_version, needs_check, .. } = *self.options;
+        if if_version.is_none() && !needs_check && !(if_absent && self.overwrites()) {
             return Ok(());
         }
         let stat = Box::pin(self.find(key, self.limit()?)).await?.0;

@@ -18,7 +18,7 @@ from .._native import Rules, Save
 from .._object_stat import ObjectStat
 from .._objects import handles
 from .._objects.handles import AsyncObjects, Objects
-from .._objects.options import PutOptions, Terms
+from .._objects.options import PutOptions, Terms, created_once
 from ..errors import AlreadyExistsError, BatchError, ConflictError, InvalidArgumentError, QuarryError
 
 Files: TypeAlias = dict[str, ObjectStat]
@@ -73,7 +73,7 @@ class Saves:
 
     def create_once(self, options: PutOptions) -> PutOptions:
         """Returns the options of a put that ends in a conflict if it has overlooked an object of the origin."""
-        return options | {"if_absent": True} if self.objects.overwrite else options
+        return created_once(options) if self.objects.overwrite else options
 
     def files(self, start: str = "") -> Steps[Files]:
         """What the cluster knows of the files whose paths begin with `start`, at any depth."""

@@ -56,7 +56,7 @@ class Client(_Base):
         *,
         durable: bool = False,
         memory: bool = False,
-        copies: int = 2,
+        copies: int | None = None,
         min_copies: int | None = None,
         quota_bytes: int | None = None,
         exist_ok: bool = False,
@@ -67,10 +67,10 @@ class Client(_Base):
         Options:
             durable: keeps the values on disk. Otherwise they live only in memory, and may be evicted.
             memory: keeps the values only in memory, but never evicts them. It needs `quota_bytes`.
-            copies: the number of data nodes that hold each value, 1 to 3.
+            copies: the number of data nodes that hold each value, 1 to 3; by default 2.
             min_copies: the copies that a put needs; by default two, or one if `copies` is 1.
             quota_bytes: the limit of the namespace's bytes, all copies counted; by default none.
-            exist_ok: opens an existing namespace of the same class, with its own settings.
+            exist_ok: opens an existing namespace, if it has the same class and each setting that you give.
         """
         spec = _spec(name, durable, memory, copies, min_copies, quota_bytes)
         return Namespace(self._native.create_namespace(spec, exist_ok, timeout).wait(), self._link)
@@ -82,7 +82,9 @@ class Client(_Base):
     def create_objects(
         self, name: str, *, exist_ok: bool = False, timeout: float | None = None, **settings: Unpack[ObjectsOptions]
     ) -> Objects:
-        """Creates a namespace of objects, which needs admin credentials. `exist_ok` opens an existing one as it is.
+        """Creates a namespace of objects, which needs admin credentials. A taken name raises `AlreadyExistsError`.
+
+        `exist_ok` opens an existing namespace instead, if it has each setting that you give.
 
         Settings:
             origin: `s3://BUCKET`, `az://ACCOUNT/CONTAINER` or `folder://NAME`, each with an optional `/PREFIX`; `None`
@@ -157,7 +159,7 @@ class AsyncClient(_Base):
         *,
         durable: bool = False,
         memory: bool = False,
-        copies: int = 2,
+        copies: int | None = None,
         min_copies: int | None = None,
         quota_bytes: int | None = None,
         exist_ok: bool = False,
@@ -239,7 +241,7 @@ async def connect_async(cluster: Location | None = None, **options: Unpack[Optio
 
 
 def _spec(
-    name: str, durable: bool, memory: bool, copies: int, min_copies: int | None, quota_bytes: int | None
+    name: str, durable: bool, memory: bool, copies: int | None, min_copies: int | None, quota_bytes: int | None
 ) -> dict[str, object]:
     """The settings of a namespace of values, in the form that the native client reads."""
     check_min_copies(min_copies)

@@ -47,15 +47,18 @@ class _File(Protocol):
 def create_objects(
     client: _native.Client, name: str, options: ObjectsOptions, exist_ok: bool, timeout: float | None
 ) -> Steps[_native.Objects]:
-    is_origin_default = "origin" not in options
+    named = list(options)
     # The error for an invalid name should be about the name, not about the origin that is derived from it.
     options.setdefault("origin", f"folder://{name}" if re.fullmatch(r"[\w.-]{1,64}", name, re.ASCII) else "folder://_")
+    spec = Spec(name, is_origin_default="origin" not in named, **options)
     try:
-        return (yield from step(client.create_objects(Spec(name, is_origin_default, **options), timeout)))
+        return (yield from step(client.create_objects(spec, timeout)))
     except AlreadyExistsError:
         if not exist_ok:
             raise
-    return (yield from step(client.objects(name, timeout)))
+    existing = yield from step(client.objects(name, timeout))
+    existing.check_settings(spec, named)
+    return existing
 
 
 class _Base(Handle[_native.Objects]):
@@ -137,7 +140,7 @@ def put(self: _Base, key: Key, data: Data | _Readable, **options: Unpack[PutOpti
         wait_for_origin: returns only after the upload. `True` waits an hour, a number that many seconds.
         expected_length: roughly the bytes of a file or of `create`, so that the put reserves capacity and waits for it.
         timeout: seconds for each step of the transfer.
-        if_absent: refuses an existing key, even with `overwrite`.
+        if_absent: refuses an existing key, even with `overwrite`. It raises `UnavailableError` if the origin is down.
         if_version: replaces only this version, and otherwise raises `ConflictError`.
     """
     if not hasattr(data, "read") or isinstance(data, mmap.mmap):

@@ -6,7 +6,7 @@ The `TypedDict`s declare the keyword arguments that users pass.
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Literal, SupportsFloat, SupportsIndex, TypeAlias, TypedDict
+from typing import Literal, SupportsFloat, SupportsIndex, TypeAlias, TypedDict, cast
 
 from .._object_stat import ObjectStat
 from ..errors import InvalidArgumentError
@@ -65,6 +65,15 @@ class PutOptions(TypedDict, total=False):
     if_version: str | None
 
 
+def created_once(options: PutOptions) -> PutOptions:
+    """The options of a put that replaces nothing. Unlike one with `if_absent`, it goes on while the origin is away."""
+    return cast(PutOptions, options | {"create_once": True})
+
+
+def replaces_nothing(options: PutOptions) -> bool:
+    return bool(options.get("if_absent") or options.get("create_once"))
+
+
 @dataclass
 class Spec:
     """The settings of a new namespace, in the form that the native client reads."""
@@ -105,6 +114,7 @@ class Terms:
     cluster_only: bool = False
     include_origin_only: bool = False
     if_absent: bool = False
+    create_once: bool = False
     if_version: str | None = None
     if_etag: str | None = None
 

@@ -48,6 +48,10 @@ impl Objects {
         &self.handle.inherited().info().name
     }
 
+    fn check_settings(&self, spec: super::Spec, named: Vec<String>) -> PyResult<()> {
+        Ok(spec.check(&named, self.handle.inherited())?)
+    }
+
     #[getter]
     fn copies(&self) -> u8 {
         self.handle.inherited().info().copies

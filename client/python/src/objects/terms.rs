@@ -3,6 +3,7 @@
 use crate::{
     arguments::{number, seconds, version},
     failure::Exception,
+    given::{Given, Limit},
 };
 use pyo3::prelude::*;
 use quarry_client::{Metadata, ObjectKey, ObjectOptions, ObjectsSpec, UploadMode, Version};
@@ -60,6 +61,36 @@ impl TryFrom<Spec> for ObjectsSpec {
     }
 }
 
+impl Spec {
+    /// Fails unless `objects` has those of these settings that are `named`. A `None` that selects a default fits any.
+    pub(super) fn check(self, named: &[String], objects: &quarry_client::Objects) -> Result<(), Exception> {
+        fn if_named<T>(named: &[String], name: &str, value: T) -> Option<T> {
+            named.iter().any(|it| it == name).then_some(value)
+        }
+        let (info, policy) = (objects.info(), objects.policy());
+        let wide = |number: Option<u64>| Limit(number.map(i128::from));
+        // The cluster stores whole milliseconds.
+        let rounded = |seconds: f64| (seconds * 1e3).round() / 1e3;
+        let origin = self.origin.map(|it| it.parse()).transpose().map_err(Exception::invalid)?;
+        let ttl = Limit(self.ttl.map(rounded));
+
+        let mut given = Given::of(&self.name);
+        given.compare("origin", if_named(named, "origin", Limit(origin)), Limit(policy.origin.clone()));
+        given.compare("copies", if_named(named, "copies", self.copies), info.copies.into());
+        given.compare("min_copies", self.min_copies, info.least.into());
+        given.compare("quota_bytes", if_named(named, "quota_bytes", Limit(self.quota_bytes)), wide(info.quota_bytes));
+        given.compare("upload", self.upload, format!("{:?}", policy.upload).to_lowercase());
+        given.compare("ttl", if_named(named, "ttl", ttl), Limit(policy.hold.map(|it| rounded(it.as_secs_f64()))));
+        let rate = wide(policy.upload_bytes_per_second);
+        given.compare("upload_rate", if_named(named, "upload_rate", Limit(self.upload_rate)), rate);
+        given.compare("upload_parts", self.upload_parts, policy.upload_parts.into());
+        let period = rounded(policy.revalidate_after.as_secs_f64());
+        given.compare("revalidate_after", self.revalidate_after.map(rounded), period);
+        given.compare("overwrite", if_named(named, "overwrite", self.overwrite), objects.overwrites());
+        given.check()
+    }
+}
+
 /// The attributes of `quarry_store._objects.options.Terms`.
 #[derive(FromPyObject)]
 pub(super) struct Terms {
@@ -69,6 +100,7 @@ pub(super) struct Terms {
     content_type: Option<String>,
     metadata: Option<BTreeMap<String, String>>,
     if_absent: bool,
+    create_once: bool,
     if_version: Option<String>,
     if_etag: Option<String>,
     after: Vec<(String, String)>,
@@ -119,6 +151,7 @@ impl TryFrom<Terms> for ObjectOptions {
             (true, Some(_)) => Err(Exception::invalid("if_absent and if_version exclude each other")),
             (true, None) => Ok(options.if_absent()),
             (false, Some(text)) => Ok(options.if_version(version(&text)?)),
+            (false, None) if terms.create_once => Ok(options.create_once()),
             (false, None) => Ok(options),
         }
     }

@@ -85,7 +85,7 @@ impl PutSession {
     }
 
     /// Opens the session. Waits until the timeout for a pending delete of the key, and for an unavailable origin as long
-    /// as `outage` says.
+    /// as `outage` says, unless the put needs its answer.
     async fn open(&self, options: &ObjectOptions, outage: &Outage, limit: TimeLimit) -> Result<(), ObjectError> {
         let began = Instant::now();
         let deadline = Deadline::moving(limit);
@@ -99,7 +99,8 @@ impl PutSession {
                 let wait_end = *wait_end.get_or_insert_with(|| outage.wait_end(now, deadline.at(), attempt_timeout));
                 // A batch always waits for the origin, and leaves a failed check to a request of its own.
                 let may_share = last.is_none() && !outage.is_known(now);
-                let reply = self.send_open(options, now < wait_end, may_share, deadline.at()).await;
+                let needs_check = options.needs_check || now < wait_end;
+                let reply = self.send_open(options, needs_check, may_share, deadline.at()).await;
                 if reply.as_ref().is_ok_and(has_waited_for_origin) {
                     // The queue must not take a slow origin for a slow shard.
                     permit.restart_clock();

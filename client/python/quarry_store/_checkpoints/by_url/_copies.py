@@ -20,7 +20,7 @@ from ..._core.calls import Blocking, Steps, complete
 from ..._object_stat import ObjectStat
 from ..._objects import handles
 from ..._objects.entry import Entry, Memory
-from ..._objects.options import PutOptions
+from ..._objects.options import PutOptions, created_once, replaces_nothing
 from ...errors import ConflictError, QuarryError
 from . import _markers, _outage
 from ._names import METADATA, WAITING, parts_in
@@ -121,7 +121,7 @@ def drop_waiting(sibling: Entry) -> Steps[None]:
 def _refuse_second_marker(marker: Entry, options: PutOptions) -> Steps[None]:
     if not (yield from _outage.stat_for_write(marker)):
         return
-    if options.get("if_absent") or not marker.objects.overwrite:
+    if replaces_nothing(options) or not marker.objects.overwrite:
         raise FileExistsError(errno.EEXIST, "the object exists", marker.path)
     # The shards that follow are refused, so the old ones would be left under another checkpoint's `.metadata`.
     if parts_in((yield from handles.get(marker.objects, marker.key)) or b""):
@@ -151,7 +151,7 @@ def _publish_if_complete(marker: Entry, options: PutOptions, copy: _Copy) -> Ste
     copy.missing = None
     if not (content := (yield from _read(waiting, stat))):
         return
-    options = options | {"content_type": stat.content_type, "metadata": stat.metadata, "if_absent": True}
+    options = created_once(options | {"content_type": stat.content_type, "metadata": stat.metadata})
     options["expected_length"] = options["if_version"] = None
     try:
         copy.published = (yield from _markers.put_marker(marker, content, options)).version

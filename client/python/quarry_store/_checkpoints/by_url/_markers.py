@@ -16,7 +16,7 @@ from ..._native import Rules
 from ..._object_stat import ObjectStat
 from ..._objects import handles
 from ..._objects.entry import Entry
-from ..._objects.options import PutOptions
+from ..._objects.options import PutOptions, created_once, replaces_nothing
 from ..saves import marker_options
 from . import _outage
 from ._names import DRAFT, METADATA, SAVED_SHARD, TORCH_SHARD, parts_in
@@ -57,7 +57,7 @@ def prepare(entry: Entry, options: PutOptions) -> Steps[PutOptions]:
         if entry.objects.overwrite and (was_unseen or is_origin_unseen(entry)):
             # The origin may have a checkpoint here, whose shard the upload or delete of a plain overwrite would take.
             version = leftover.version if leftover and leftover.state else None
-            options = options | {"if_absent": not version, "if_version": version}
+            options = options | {"if_version": version} if version else created_once(options)
         elif leftover and is_local(leftover):
             # An overwrite would need room for both, and a marker could name the leftover meanwhile.
             yield from entry.delete(leftover)
@@ -110,7 +110,7 @@ def prepare_draft(draft: Entry, options: PutOptions) -> Steps[PutOptions]:
 
 
 def _is_conditional(options: PutOptions) -> bool:
-    return bool(options.get("if_absent") or options.get("if_version"))
+    return replaces_nothing(options) or bool(options.get("if_version"))
 
 
 def is_known_absent(entry: Entry) -> Steps[bool]:
@@ -154,7 +154,7 @@ def prepare_marker(
     has_torch_names = any(TORCH_SHARD.fullmatch(marker.at_key(key).name) for key in lengths)
     may_overwrite = marker.objects.overwrite and not _is_conditional(options)
     if has_torch_names and may_overwrite and not (yield from _outage.stat_for_write(marker)):
-        options = options | {"if_absent": True}
+        options = created_once(options)
     # A part without a state exists only in the origin, and stays off the list.
     return [part for part in found if part.state], options
 

@@ -16,7 +16,7 @@ from ..._core.calls import Blocking, Steps, complete
 from ..._native import Rules
 from ..._objects import handles
 from ..._objects.entry import Entry
-from ..._objects.options import PutOptions, Terms
+from ..._objects.options import PutOptions, Terms, created_once
 from ...errors import LostError
 from . import _markers, _outage, _rules
 from ._names import SAVED_SHARD, TORCH_SHARD, is_marker, parts_in
@@ -153,7 +153,7 @@ def _examine(marker: Entry, sources: dict[str, str], open_source: OpenSource) ->
 def _conditions(marker: Entry, keys: list[str]) -> Steps[dict[str, PutOptions]]:
     versions = {stat.key: stat.version for stat in (yield from marker.parent.records())}
     return {
-        marker.at_key(key).path: PutOptions(if_absent=key not in versions, if_version=versions.get(key)) for key in keys
+        marker.at_key(key).path: PutOptions(if_version=versions[key]) if key in versions else created_once({}) for key in keys
     }
 
 

@@ -20,7 +20,7 @@ from ..._native import Rules
 from ..._object_stat import ObjectStat
 from ..._objects import handles
 from ..._objects.entry import Entry
-from ..._objects.options import PutOptions
+from ..._objects.options import PutOptions, replaces_nothing
 from ..._objects.writer import Put
 from . import _copies, _markers, _outage, _saves
 from ._markers import NO_PARTS, Parts
@@ -96,7 +96,7 @@ class Draft:
             return cls(entry, bytearray(), lambda content: _copies.put_marker(entry, content, options, parts))
         if is_marker(entry.key):
             # The marker's put starts only at the end, so an existing file is refused here.
-            is_exclusive = options.get("if_absent") or not entry.objects.overwrite
+            is_exclusive = replaces_nothing(options) or not entry.objects.overwrite
             if is_exclusive and (yield from _outage.stat_for_write(entry)):
                 raise FileExistsError(errno.EEXIST, "the object exists", entry.path)
             return cls(entry, bytearray(), lambda content: _markers.put_marker(entry, content, options, parts))

@@ -35,7 +35,7 @@ impl Transfers {
             && input.length.is_some()
         {
             let mut exists = false;
-            let options = self.options.clone().if_absent();
+            let options = self.options.clone().create_once();
             let held = self.find_held(objects, key).await?;
             let failure = match self.create(step, input, (objects, key), held, options, &mut exists).await {
                 Err(failure) if exists && matches!(failure.code, Code::Conflict | Code::Error) => failure,
