@@ -50,7 +50,7 @@ pub enum WeightsError {
         /// The version.
         version: VersionId,
     },
-    /// The namespace's quota or the data nodes have no space for the version.
+    /// The namespace's quota has no space for the version.
     #[error(
         "{shortage}. A quota of {} MiB suffices, if the data nodes have space for six versions with all their copies",
         needed_bytes.div_ceil(1 << 20)

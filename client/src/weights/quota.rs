@@ -2,6 +2,7 @@
 
 use super::{error::WeightsError, layout::Layout, model::Model};
 use crate::error::PutError;
+use quarry_proto::refusal::QUOTA;
 use quarry_wire::key::Key;
 
 /// Six versions exist at most: the last two, the served one, the next one, one that a slow reader holds, and one that a
@@ -18,9 +19,14 @@ fn needed(model_bytes: u64, copies: u8, shards: u32) -> u64 {
 }
 
 impl Model {
-    /// Adds a quota that suffices to a lack of space.
+    /// Adds a quota that suffices to the error about an exhausted one.
     pub(super) async fn advise(&self, error: WeightsError, layout: &Layout) -> WeightsError {
-        let WeightsError::Put(shortage @ PutError::NoSpace { .. }) = error else { return error };
+        let shortage = match error {
+            WeightsError::Put(it) if matches!(&it, PutError::NoSpace { resource, .. } if resource.starts_with(QUOTA)) => {
+                it
+            }
+            other => return other,
+        };
         let (control, info) = (&self.session().control, self.namespace.info());
         let own = needed(layout.bytes() as u64, info.copies, control.shards());
         if let Ok(deadline) = self.session().deadline() {

@@ -13,7 +13,11 @@ use quarry_meta_state::{
         plan::{Bounds, Preference},
     },
 };
-use quarry_proto::{cause::Cause, refusal::Refusal, v1};
+use quarry_proto::{
+    cause::Cause,
+    refusal::{QUOTA, Refusal},
+    v1,
+};
 use quarry_wire::{
     grant::{Class, Grant},
     ids::{NamespaceId, NodeId, ShardId},
@@ -144,9 +148,6 @@ pub(crate) const fn is_stale_plan(refusal: &GrantRefusal) -> bool {
 
 /// Prefix of `NoSpace::resource` for a memory shortage.
 const MEMORY: &str = "memory of data nodes";
-
-/// Prefix of `NoSpace::resource` for an exhausted quota.
-pub(crate) const QUOTA: &str = "quota of namespace";
 
 /// The `NoSpace::resource` of a shard that waits for extents from other shards.
 pub(crate) fn awaiting_other_shards(shard: ShardId) -> String {

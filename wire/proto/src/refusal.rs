@@ -8,6 +8,9 @@ use tonic::{Code, Status};
 
 pub use crate::v1::refusal::Kind as Refusal;
 
+/// How `NoSpace.resource` begins, in every release, if a quota is exhausted.
+pub const QUOTA: &str = "quota of namespace";
+
 impl v1::UnknownNamespace {
     /// Whether the namespace has existed and was deleted.
     #[must_use]

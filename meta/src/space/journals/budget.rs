@@ -5,7 +5,7 @@
 //! the copies of a page must go to different places.
 
 use super::admission::{JOURNALS, UNUPLOADED, unuploaded_share};
-use crate::replica::grants::QUOTA;
+use quarry_proto::refusal::QUOTA;
 use quarry_proto::{refusal::Refusal, v1};
 use quarry_wire::{object::PAGE_PAYLOAD_BYTES, page::RECORD_OVERHEAD_BYTES};
 

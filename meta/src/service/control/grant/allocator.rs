@@ -25,7 +25,11 @@ use quarry_meta_state::{
     directory::Policy,
     shard::{Advance, GrantRequest, Shortage, durable::Terms, home::Member},
 };
-use quarry_proto::{convert, refusal::Refusal, v1};
+use quarry_proto::{
+    convert,
+    refusal::{QUOTA, Refusal},
+    v1,
+};
 use quarry_sharing::Host;
 use quarry_wire::{
     ids::{NamespaceId, NodeId, ShardId},
@@ -222,8 +226,7 @@ impl Allocator {
             let name = state.namespace(namespace).map_or("", |it| &it.name);
             Err(Refusal::NoSpace(v1::NoSpace {
                 resource: format!(
-                    "{} {name} (caches fill the data nodes, so its deleted values count until their memory is free again)",
-                    grants::QUOTA
+                    "{QUOTA} {name} (caches fill the data nodes, so its deleted values count until their memory is free again)"
                 ),
                 retry_after_ms: millis(refusals::RETRY),
                 needed_bytes,
