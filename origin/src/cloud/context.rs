@@ -1,6 +1,6 @@
 //! Gives the credential library its environment, files, commands, HTTP and cryptography.
 
-use super::{Delivery, Response, Transport, codes::classify};
+use super::{Delivery, Response, Transport, aws_files, codes::classify};
 use crate::{FailureKind, OriginError, Settings};
 use bytes::Bytes;
 use reqsign_core::{
@@ -40,8 +40,10 @@ impl Env for Host {
 
 impl FileRead for Host {
     async fn file_read(&self, path: &str) -> Result<Vec<u8>> {
+        let is_aws_file = aws_files::is_aws_file(path, |name| self.var(name));
         let path = path.to_owned();
-        Ok(spawn_blocking(move || std::fs::read(path)).await.map_err(std::io::Error::other)??)
+        let bytes = spawn_blocking(move || std::fs::read(path)).await.map_err(std::io::Error::other)??;
+        Ok(if is_aws_file { aws_files::normalized(&String::from_utf8_lossy(&bytes)).into_bytes() } else { bytes })
     }
 }
 

@@ -1,5 +1,6 @@
 //! What the S3 and Azure origins share: HTTP, XML and the surroundings of the credential library.
 
+mod aws_files;
 mod chain;
 mod codes;
 mod context;

@@ -19,7 +19,8 @@ async fn aws_credentials_come_from_a_profile_a_process_a_web_identity_or_the_ins
     let home = TempDir::new().unwrap();
     let path = |name: &str| home.path().join(name).display().to_string();
     fs::create_dir(path(".aws")).unwrap();
-    fs::write(path(".aws/credentials"), "[keys]\naws_access_key_id = PROFILE\naws_secret_access_key = s\n").unwrap();
+    // boto3 reads settings that are indented, or have a colon.
+    fs::write(path(".aws/credentials"), "[keys]\n  aws_access_key_id = PROFILE\n  aws_secret_access_key: s\n").unwrap();
     fs::write(path(".aws/config"), format!("[profile tool]\ncredential_process = /bin/cat {}\n", path("out"))).unwrap();
     fs::write(path("out"), r#"{"Version":1,"AccessKeyId":"PROCESS","SecretAccessKey":"s"}"#).unwrap();
     fs::write(path("token"), "token").unwrap();
