@@ -80,25 +80,29 @@ def up(
     directory: Location | None = None,
     *,
     data_nodes: int | None = None,
-    memory: int | str = "256MiB",
+    memory: int | str | None = None,
     timeout: float = 120.0,
     gateway: bool = False,
 ) -> LocalCluster:
-    """Starts three meta nodes and, by default, two data nodes with `memory` each. They listen on loopback.
+    """Starts three meta nodes and, by default, two data nodes with 256 MiB of `memory` each, on loopback.
 
     A value must be smaller than a sixteenth of `memory`, and than 64 MiB. Without `directory` the cluster is temporary.
-    A `directory` that holds a cluster is reopened with its settings, durable values and objects.
+    A `directory` that holds a cluster is reopened with its settings, durable values and objects, and its `memory` can
+    only grow. One on tmpfs takes no durable data.
     With `gateway`, the cluster also serves S3.
 
     `memory` is a number of bytes, or a size such as "1GiB". A cluster that fails to start raises `ConfigurationError`,
     and one that is not ready after `timeout` seconds `DeadlineError`.
     """
     with ExitStack() as cleanup:
+        command = [find_command(), "up", "--output=json", "--stop-on-eof"]
         if directory is None:
             directory = mkdtemp(prefix="quarry-")
             cleanup.callback(rmtree, directory, ignore_errors=True)
-        command = [find_command(), "up", "--output=json", "--stop-on-eof", f"--region={memory}"]
+            command.append("--allow-volatile")
         command.append(f"--dir={Path(directory).expanduser().absolute()}")
+        if memory is not None:
+            command.append(f"--region={memory}")
         if data_nodes is not None:
             command.append(f"--data-nodes={data_nodes}")
         if gateway:

@@ -16,3 +16,5 @@ mod page;
 pub mod panics;
 pub mod serve;
 pub mod service_manager;
+
+pub use machine::is_in_memory;

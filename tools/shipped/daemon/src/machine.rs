@@ -10,15 +10,20 @@ const BOOT_ID_FILE: &str = "/proc/sys/kernel/random/boot_id";
 
 /// Whether `folder` is, or would be, in memory or in the own layer of this container.
 pub(crate) fn is_volatile(folder: &Path) -> bool {
-    let existing = nearest_existing(folder);
-    // If the folder cannot be examined, opening it fails with a better message.
-    let Ok(found) = rustix::fs::statfs(existing) else { return false };
-    match i128::from(found.f_type) {
-        TMPFS_MAGIC | RAMFS_MAGIC => true,
-        // An overlay alone proves nothing: some machines boot from one, and a volume may lie on one.
-        OVERLAYFS_MAGIC => is_in_container() && is_on_root_device(existing),
-        _ => false,
-    }
+    // An overlay alone proves nothing: some machines boot from one, and a volume may lie on one.
+    let is_own_layer = || is_in_container() && is_on_root_device(nearest_existing(folder));
+    is_in_memory(folder) || file_system(folder) == Some(OVERLAYFS_MAGIC) && is_own_layer()
+}
+
+/// Whether `folder` is, or would be, on tmpfs or ramfs.
+#[must_use]
+pub fn is_in_memory(folder: &Path) -> bool {
+    matches!(file_system(folder), Some(TMPFS_MAGIC | RAMFS_MAGIC))
+}
+
+/// `None` if the folder cannot be examined. Opening it then fails with a better message.
+fn file_system(folder: &Path) -> Option<i128> {
+    rustix::fs::statfs(nearest_existing(folder)).ok().map(|found| found.f_type.into())
 }
 
 /// Whether Docker, Podman or Kubernetes has left its mark.

@@ -30,6 +30,7 @@ use serde::{Deserialize, Serialize};
 use std::{
     fs, io,
     net::SocketAddr,
+    os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _},
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -278,14 +279,19 @@ impl Layout {
         crashsafe::replace(&path, crashsafe::PUBLIC, text(&file)).map_err(io)
     }
 
-    /// Creates the root of `folder://` origins, which the folders of older builds lack.
+    /// Creates the root of `folder://` origins, and closes it to other users. Older builds left it out, or open.
     pub(super) fn make_origin_folder(&self) -> Result<(), LocalError> {
         let path = Self::origin_folder(&self.dir);
-        // An operator's link stays, even while its disk is not mounted.
-        if path.symlink_metadata().is_ok() {
-            return Ok(());
-        }
-        let made = fs::create_dir(&path).and_then(|()| fs::File::open(&self.dir)?.sync_all());
+        let private = fs::Permissions::from_mode(0o700);
+        let made = match path.symlink_metadata() {
+            Ok(found) if found.is_dir() && found.mode() & 0o007 != 0 => fs::set_permissions(&path, private),
+            // An operator's link stays, even while its disk is not mounted.
+            Ok(_) => Ok(()),
+            Err(_) => {
+                let created = fs::DirBuilder::new().mode(private.mode()).create(&path);
+                created.and_then(|()| fs::File::open(&self.dir)?.sync_all())
+            }
+        };
         made.map_err(|source| LocalError::Io { path, source })
     }
 
@@ -293,12 +299,14 @@ impl Layout {
         dir.join(ORIGIN_FOLDER)
     }
 
-    /// Total configured region size. A data node with an unreadable configuration cannot start and counts as zero.
-    pub(super) fn region_bytes(&self) -> u64 {
+    /// The configured sizes of each data node's regions, except for a node whose configuration is unreadable.
+    pub(super) fn regions(&self) -> Vec<(Member, Vec<u64>)> {
         let data_nodes = self.members().filter(|(member, _)| matches!(member, Member::Data(_)));
-        let configs = data_nodes.map(|(member, _)| self.member_dir(member).join("config.toml"));
-        let files = configs.filter_map(|config| load::<DataNodeFile>(&config, &Overrides::default()).ok());
-        files.flat_map(|file| file.memory.region_bytes).fold(0, u64::saturating_add)
+        let sizes = |(member, _)| {
+            let file = load::<DataNodeFile>(&self.member_dir(member).join("config.toml"), &Overrides::default());
+            Some((member, file.ok()?.memory.region_bytes))
+        };
+        data_nodes.filter_map(sizes).collect()
     }
 
     /// Loads the client credentials, which have all roles.

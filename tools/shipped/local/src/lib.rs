@@ -167,7 +167,13 @@ impl LocalCluster {
     /// The total region size of all data nodes.
     #[must_use]
     pub fn region_bytes(&self) -> u64 {
-        self.layout.region_bytes()
+        self.regions().into_iter().flat_map(|(_, sizes)| sizes).fold(0, u64::saturating_add)
+    }
+
+    /// The sizes of each data node's regions, except for a node whose configuration is unreadable.
+    #[must_use]
+    pub fn regions(&self) -> Vec<(Member, Vec<u64>)> {
+        self.layout.regions()
     }
 
     /// All members, meta nodes first.

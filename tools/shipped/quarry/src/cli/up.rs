@@ -18,7 +18,7 @@ pub(crate) struct UpArgs {
     /// Shards of a new cluster; only a restore changes them [default: 1, more with 64 or more processor cores]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=i64::from(quarry_meta::SHARDS_MAX)))]
     pub(crate) shards: Option<u32>,
-    /// Memory that each data node of a new cluster lends [default: 256MiB]
+    /// Memory that each data node lends; in an existing cluster it can only grow [default: 256MiB]
     #[arg(long, value_name = "BYTES", value_parser = region)]
     pub(crate) region: Option<u64>,
     /// Keep this much of each data node's cache on disk, also through restarts; 0 turns that off again.
@@ -27,6 +27,9 @@ pub(crate) struct UpArgs {
     /// Prefault the memory of a new cluster at startup, as deployed nodes do; otherwise first writes are slower.
     #[arg(long)]
     pub(crate) populate: bool,
+    /// Take durable values and objects even if DIR is in memory, where a reboot loses them.
+    #[arg(long)]
+    pub(crate) allow_volatile: bool,
     /// Create the cluster without TLS: every user of this host has full access.
     #[arg(long)]
     pub(crate) plaintext: bool,

@@ -11,6 +11,7 @@ use quarry_tools_common::{
     stderr,
     stdout::line,
 };
+use quarry_wire::limits::EXTENT_BYTES;
 use serde_json::json;
 use std::{
     fs, io,
@@ -50,10 +51,40 @@ fn check_options(args: &UpArgs, cluster: &LocalCluster) -> Result<(), Failure> {
         let message = format!("--plaintext is for a new cluster: {dir} holds one with TLS");
         return Err(Failure::usage(message).hint("leave the option out, or name another --dir"));
     }
-    if args.region.is_some_and(|each| each.saturating_mul(data_nodes as u64) != cluster.region_bytes()) {
+    Ok(())
+}
+
+/// Gives each data node `bytes` of memory. A region keeps its size for good, so the difference becomes further ones.
+fn grow(cluster: &mut LocalCluster, bytes: u64) -> Result<(), Failure> {
+    for (member, mut regions) in cluster.regions() {
+        let present: u64 = regions.iter().sum();
+        let Some(missing) = bytes.checked_sub(present) else {
+            let message = format!("--region {} cannot shrink {member}, which lends {}", size(bytes), size(present));
+            return Err(Failure::usage(message).hint("leave the option out, or name another --dir"));
+        };
+        if missing > 0 {
+            // A large region consists of whole extents.
+            let rest = if missing >= 1 << 30 { missing % EXTENT_BYTES } else { 0 };
+            regions.extend([missing - rest, rest].into_iter().filter(|bytes| *bytes > 0));
+            cluster.configure(member, "memory.region_bytes", &format!("{regions:?}"))?;
+        }
+    }
+    Ok(())
+}
+
+/// Lets a folder in memory take durable data only with `--allow-volatile`. Local clusters otherwise allow any folder.
+fn guard_volatile(cluster: &mut LocalCluster, is_allowed: bool) -> Result<(), Failure> {
+    if !quarry_daemon::is_in_memory(cluster.dir()) {
+        return Ok(());
+    }
+    for member in cluster.members() {
+        let key = if matches!(member, Member::Meta(_)) { "metadata.allow_volatile" } else { "journal.allow_volatile" };
+        cluster.configure(member, key, &is_allowed.to_string())?;
+    }
+    if !is_allowed {
         stderr::line(format_args!(
-            "warning: --region is for a new cluster and has no effect: the data nodes in {dir} lend {} together; memory.region_bytes in their config.toml changes that",
-            size(cluster.region_bytes())
+            "warning: {} is in memory, so the cluster refuses durable values and objects: name a --dir on a disk, or pass --allow-volatile",
+            cluster.dir().display()
         ));
     }
     Ok(())
@@ -79,8 +110,9 @@ pub(crate) async fn up(args: &UpArgs, format: Format) -> Result<(), Failure> {
     let mut settings = args.fabric.settings()?;
     settings.extend(args.disk.map(|bytes| ("cache.size", bytes.to_string())));
     let mut cluster = if LocalCluster::exists(&args.dir) {
-        let cluster = LocalCluster::open(&args.dir, spec)?;
+        let mut cluster = LocalCluster::open(&args.dir, spec)?;
         check_options(args, &cluster)?;
+        args.region.map_or(Ok(()), |bytes| grow(&mut cluster, bytes))?;
         cluster
     } else {
         LocalCluster::create(&args.dir, spec)?
@@ -88,6 +120,7 @@ pub(crate) async fn up(args: &UpArgs, format: Format) -> Result<(), Failure> {
     for (key, value) in &settings {
         cluster.data_nodes().into_iter().try_for_each(|member| cluster.configure(member, key, value))?;
     }
+    guard_volatile(&mut cluster, args.allow_volatile)?;
     if args.encrypt {
         cluster.encrypt()?;
     }

@@ -6,6 +6,7 @@ use rustix::process::Signal;
 use std::{
     fs,
     io::{Read as _, Write as _},
+    os::unix::fs::{MetadataExt as _, PermissionsExt as _},
     path::Path,
     process::{Child, Output, Stdio},
 };
@@ -26,6 +27,19 @@ fn get(cluster: &Path, key: &str) -> Child {
     let mut command = quarry();
     command.env("QUARRY_CLUSTER", cluster).env("QUARRY_NAMESPACE", "kv").args(["get", key]);
     command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
+}
+
+#[tokio::test]
+async fn up_takes_durable_values_into_a_folder_in_memory_only_if_allowed() {
+    for options in [&[][..], &["--allow-volatile"]] {
+        let dir = tempfile::tempdir_in("/dev/shm").unwrap();
+        let mut up = Up::with_options(dir.path(), options);
+        let cluster = up.ready().await;
+        assert_eq!(code(&on(&cluster, "namespace create kv --class durable --copies 1")), 0);
+        let stored = put(&cluster, "put greeting", b"hello");
+        assert_eq!(text(&stored.stderr).contains("allow_volatile"), options.is_empty(), "{stored:?}");
+        assert_eq!(stored.status.success(), !options.is_empty());
+    }
 }
 
 #[tokio::test]
@@ -84,8 +98,18 @@ async fn up_serves_values_stops_gracefully_and_reopens_its_cluster() {
     let elsewhere = dir.path().join("elsewhere");
     fs::create_dir(&elsewhere).unwrap();
     fs::rename(&up.dir, elsewhere.join("cluster")).unwrap();
-    let mut up = Up::start(&elsewhere);
+    let origin = elsewhere.join("cluster/origin");
+    let mode = || fs::metadata(&origin).unwrap().mode() & 0o777;
+    assert_eq!(mode(), 0o700);
+    // Earlier releases left the origin open to all users.
+    fs::set_permissions(&origin, fs::Permissions::from_mode(0o755)).unwrap();
+    let shrunk = quarry().args(["up", "--region", "8MiB", "--dir"]).arg(elsewhere.join("cluster")).output().unwrap();
+    assert!(code(&shrunk) == 2 && self::text(&shrunk.stderr).contains("cannot shrink"), "{shrunk:?}");
+
+    let mut up = Up::with_region(&elsewhere, "64MiB");
     let cluster = up.ready().await;
+    assert_eq!(mode(), 0o700);
+    assert_eq!(code(&put(&cluster, "put larger", &[7; 2 << 20])), 0, "the first region has no room for this value");
     assert!(cluster.starts_with(fs::canonicalize(&elsewhere).unwrap()), "{cluster:?}");
     assert_eq!(code(&on(&cluster, "namespace create kv --copies 1")), 4, "namespaces outlive a restart");
     assert_eq!(code(&put(&cluster, "put greeting", b"hello again")), 0);
