@@ -1,4 +1,4 @@
-"""Real Lightning with its default rotation, on an origin that is slower than its saves."""
+"""Real Lightning: its usual resume, and its default rotation on an origin that is slower than its saves."""
 
 import os
 import shutil
@@ -9,12 +9,37 @@ from pathlib import Path
 from typing import Any
 
 import fsspec
+import pytest
 import torch
 
 import quarry_store
+from quarry_store import Client, LocalCluster
 from ranks import Group
 from states import long_form
 from support import MIB, eventually, nodes
+
+
+@pytest.mark.parametrize("owner", ["saver", "logger", "disk"])
+def test_ckpt_path_last_resumes_from_the_last_checkpoint(
+    owner: str, cluster: LocalCluster, client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    import lightning
+    from lightning.pytorch.callbacks import ModelCheckpoint
+    from lightning.pytorch.demos.boring_classes import BoringModel
+    from lightning.pytorch.loggers import CSVLogger
+
+    monkeypatch.setenv("QUARRY_CLUSTER", str(cluster.file))
+    name = client.create_objects(f"lightning-{owner}", overwrite=True).name
+    folder = str(tmp_path) if owner == "disk" else f"quarry://{name}/demo"
+
+    def fit(steps: int) -> int:
+        saver = ModelCheckpoint(None if owner == "logger" else folder, filename="last", every_n_train_steps=2)
+        logger = owner == "logger" and CSVLogger(folder, version=0)
+        trainer = lightning.Trainer(max_steps=steps, callbacks=[saver], logger=logger, accelerator="cpu")
+        trainer.fit(BoringModel(), ckpt_path="last")
+        return trainer.global_step
+
+    assert [fit(4), fit(2)] == [4, 4]
 
 
 def train(cluster: Path, steps: int, resumes: bool) -> tuple[int, Any]:

@@ -16,6 +16,7 @@ from ..._objects.entry import Entry
 from ..._objects.options import UPLOAD_TIMEOUT, PutOptions
 from ...errors import InvalidArgumentError
 from .._callers import Caller, check_caller, is_torchtitan
+from .._lightning import keep_scheme_in_lightning
 
 T = TypeVar("T")
 
@@ -46,6 +47,8 @@ class Base(AsyncFileSystem):
         **options: Any,
     ) -> None:
         check_caller(caller)
+        # A process that Lightning spawns unpickles its file system, and resolves no URL before its search.
+        keep_scheme_in_lightning()
         if caller == "torchtitan" or (caller == "detect" and _opened_by_torchtitan):
             # torchtitan starts over if it sees no checkpoint.
             cluster_only = False
@@ -86,6 +89,8 @@ class Base(AsyncFileSystem):
 
     @staticmethod
     def _get_kwargs_from_urls(path: str) -> dict[str, Any]:
+        # A cached instance may be older than the import of Lightning.
+        keep_scheme_in_lightning()
         # fsspec caches instances by their arguments, so torchtitan's instance needs an argument of its own.
         return {"_opened_by_torchtitan": True} if is_torchtitan("detect") else {}
 

@@ -1,0 +1,37 @@
+"""Lets Lightning's `ckpt_path="last"` find its checkpoint in a `quarry://` folder.
+
+Lightning's search drops the scheme of each name that it finds, and then looks for those names on the local disk. No
+listing can prevent that, because Lightning also turns `://` into `:/`. So this module wraps the search.
+"""
+
+import sys
+from contextlib import suppress
+from functools import cache, wraps
+from typing import Any
+
+from fsspec.core import url_to_fs
+
+_PACKAGES = ("lightning.pytorch", "pytorch_lightning")
+
+
+def keep_scheme_in_lightning() -> None:
+    """Adapts each package of Lightning that the program has imported. Other folders than Quarry's see no change."""
+    for package in _PACKAGES:
+        with suppress(KeyError, AttributeError):
+            _wrap_search(sys.modules[f"{package}.callbacks.model_checkpoint"].ModelCheckpoint)
+
+
+@cache
+def _wrap_search(saver_class: Any) -> None:
+    search, folder_of = saver_class._find_last_checkpoints, saver_class._ModelCheckpoint__resolve_ckpt_dir
+
+    @wraps(search)
+    def search_urls(saver: Any, trainer: Any) -> Any:
+        folder = str(folder_of(saver, trainer))
+        if not folder.startswith("quarry://"):
+            return search(saver, trainer)
+        # A saver that takes its folder from the trainer has the local file system until after the search.
+        saver._fs, _ = url_to_fs(folder)
+        return {saver._fs.unstrip_protocol(name) for name in search(saver, trainer)}
+
+    saver_class._find_last_checkpoints = search_urls
