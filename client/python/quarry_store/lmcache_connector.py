@@ -9,6 +9,7 @@ from ._kv.lmcache.compat import LMCACHE, check_vllm
 from ._kv.lmcache.marks import VOID_SALT
 from ._kv.lmcache.members import CONNECTOR_MEMBERS, check_members
 from ._kv.lmcache.ranks import mark_scheduler, mark_worker
+from ._kv.vllm.chats import guard_messages
 
 check_vllm()
 with LMCACHE.importing():
@@ -82,3 +83,6 @@ class QuarryLMCacheConnector(LMCacheMPConnector):
 
     def _is_outdated(self, tracker_or_transfer: Any) -> bool:
         return not self._salts.is_current(tracker_or_transfer.request_id, tracker_or_transfer.cache_salt)
+
+
+guard_messages(QuarryLMCacheConnector.__name__)

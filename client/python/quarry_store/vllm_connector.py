@@ -18,15 +18,15 @@ from vllm.v1.kv_offload.base import OffloadingSpec
 from vllm.v1.kv_offload.factory import OffloadingSpecFactory
 
 from ._kv.identity.digest import show_log
+from ._kv.vllm.chats import guard_messages
 from ._kv.vllm.connector import layout, metrics
 from ._kv.vllm.connector.manager import Manager
-from ._kv.vllm.connector.settings import Settings, read_settings, vllm_settings
+from ._kv.vllm.connector.settings import Settings, check_policy, read_settings, vllm_settings
 from ._kv.vllm.connector.worker import Worker
 from ._kv.vllm.evidence import starting_core
 from ._kv.vllm.hosts import Hosts, view_of_files
 from ._kv.vllm.identity import describe
 from ._kv.vllm.keys import Keys
-from .errors import ConfigurationError
 
 __all__ = ["QuarryConnector"]
 
@@ -90,7 +90,9 @@ class QuarryConnector(OffloadingConnector):
 
         config, manager, given = self._config, self._manager, self._settings.given
         if core := starting_core():
-            self._check_siblings(core.vllm_config.kv_transfer_config)
+            outer = core.vllm_config.kv_transfer_config
+            self._has_sibling = outer is not config.kv_transfer_config
+            check_policy(outer)
         reports = sorted(metadata.values(), key=lambda it: it.rank)
         namespace = manager.client.namespace
         layout.check_ranks(reports, config.parallel_config.world_size, self._settings.blocks_per_chunk, namespace)
@@ -145,15 +147,6 @@ class QuarryConnector(OffloadingConnector):
         worker: Worker = self.connector_worker.worker
         return worker
 
-    def _check_siblings(self, outer: Any) -> None:
-        """The policy of a `MultiConnector` also holds for its other connectors, so only the user may change it."""
-        self._has_sibling = outer is not self._config.kv_transfer_config
-        if outer.kv_load_failure_policy != "recompute":
-            raise ConfigurationError(
-                f"with the settings of this {outer.kv_connector}, a failed load from Quarry would fail its request: "
-                'add "kv_load_failure_policy": "recompute" beside its "kv_connector"'
-            )
-
 
 class _Spec(OffloadingSpec):
     """vLLM constructs it in the connector's constructor, and asks it for the manager or for a rank's worker."""
@@ -184,6 +177,7 @@ class _Spec(OffloadingSpec):
 
 
 OffloadingSpecFactory.register_spec("QuarrySpec", __name__, "_Spec")
+guard_messages(QuarryConnector.__name__)
 
 
 def _for_vllm(config: Any, settings: Settings | None) -> Any:

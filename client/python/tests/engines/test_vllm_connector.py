@@ -14,7 +14,7 @@ from unittest.mock import Mock, patch
 import pytest
 
 from quarry_store import LocalCluster, Namespace
-from quarry_store.errors import ConfigurationError
+from quarry_store.errors import ConfigurationError, QuarryError
 from support import MIB, eventually, frozen, nodes
 from vllm_rig import (
     BLOCK_TOKENS,
@@ -38,8 +38,11 @@ from prometheus_client import REGISTRY, Counter, Gauge, Histogram
 from vllm.config import KVEventsConfig, KVTransferConfig, ParallelConfig, VllmConfig
 from vllm.distributed.kv_transfer.kv_connector.v1 import KVConnectorBase_V1, SupportsHMA
 from vllm.lora.request import LoRARequest
+from vllm.plugins import load_general_plugins
+from vllm.renderers.online_renderer import _reused_prompt_token_ids
 from vllm.v1.metrics.prometheus import unregister_vllm_metrics
 from vllm.v1.request import RequestStatus
+from vllm.v1.worker.worker_base import WorkerWrapperBase
 
 from quarry_store.vllm_connector import QuarryConnector
 from vllm_ranks_rig import Device, Ranks, Stream, start
@@ -527,6 +530,21 @@ def test_a_multi_connector_needs_the_policy_that_recomputes(start: Start) -> Non
     assert engine.finish(engine.add(prompt(1, 8), do_remote_prefill=True, quarry_tokens=129)) == 0
 
 
+def alone_and_in_multi_connector(**settings: object) -> list[KVTransferConfig]:
+    quarry: Any = {"kv_connector": "QuarryConnector", "kv_role": "kv_both", "kv_connector_extra_config": settings}
+    multi = {"kv_connector": "MultiConnector", "kv_connector_extra_config": {"connectors": [quarry]}}
+    return [KVTransferConfig(**quarry), KVTransferConfig(**quarry | multi, kv_load_failure_policy="recompute")]
+
+
+def test_the_transfer_parameters_of_a_chat_cannot_replace_its_messages() -> None:
+    def replacement(transfer: KVTransferConfig) -> list[int] | None:
+        request = Mock(kv_transfer_params={"prompt_token_ids": [40, 41]}, echo=False, return_prompt_text=False)
+        return _reused_prompt_token_ids(request, Mock(config=Mock(kv_transfer_config=transfer)), [])
+
+    nixl = KVTransferConfig(kv_connector="NixlConnector", kv_role="kv_both")
+    assert [replacement(it) for it in (*alone_and_in_multi_connector(), nixl)] == [None, None, [40, 41]]
+
+
 class Idle(KVConnectorBase_V1, SupportsHMA):
     """A connector that has nothing, and stores nothing."""
 
@@ -601,3 +619,41 @@ def test_what_the_connector_cannot_serve_is_refused_at_the_start(small: Start) -
     for message, options in (REFUSED | {"rank 0 has .* chunks of 4 blocks": {"adjust_rank": other_chunks}}).items():
         with pytest.raises(ConfigurationError, match=message):
             small(**options)
+
+
+def test_a_worker_refuses_wrong_settings_before_it_loads_the_weights(
+    cluster: LocalCluster, namespace: Namespace, tmp_path: Path
+) -> None:
+    def start_worker(transfer: KVTransferConfig | None) -> None:
+        worker = WorkerWrapperBase()
+        worker.worker, worker._worker_extension_cls = Mock(), None
+        worker.vllm_config = Mock(kv_transfer_config=transfer, parallel_config=ParallelConfig())
+        with patch("vllm.v1.worker.worker_base.set_current_vllm_config"):
+            worker.init_device()
+
+    load_general_plugins()
+    right = {"cluster": str(cluster.file), "namespace": namespace.name}
+    alone, multi = alone_and_in_multi_connector(**right)
+    for transfer in (None, alone, multi):
+        start_worker(transfer)
+
+    multi.kv_load_failure_policy = "fail"
+    with pytest.raises(ConfigurationError, match="kv_load_failure_policy"):
+        start_worker(multi)
+    wrong = {
+        "budgte": 1,
+        "pool_bytes": "1GiB",
+        "blocks_per_chunk": 0,
+        "handover_wait": -1,
+        "offload_prompt_only": "maybe",
+        "access_mode": "all",
+        "salt": True,
+        "harmless_rpcs": "profile",
+        "sync_load_budget_bytes": MIB,
+        "cluster": str(tmp_path / "missing.toml"),
+        "namespace": "missing",
+    }
+    for name, value in wrong.items():
+        for transfer in alone_and_in_multi_connector(**right | {name: value}):
+            with pytest.raises((QuarryError, ValueError), match=name):
+                start_worker(transfer)

@@ -78,7 +78,7 @@ class Keys:
     ) -> None:
         self._salt = name_setting("salt", salt)
         self._run = name_setting("training_run", training_run)
-        self.harmless_rpcs = _HARMLESS_RPCS | _method_names(harmless_rpcs)
+        self.harmless_rpcs = _HARMLESS_RPCS | method_names(harmless_rpcs)
         self.has_cpu_tier = has_cpu_tier
         self.version = UNVERSIONED
         self.holds_kv = False
@@ -173,7 +173,7 @@ class Keys:
         )
 
 
-def _method_names(setting: object) -> set[str]:
+def method_names(setting: object) -> set[str]:
     if setting is None:
         return set()
     if not isinstance(setting, list | tuple) or not all(isinstance(name, str) for name in setting):

@@ -1,4 +1,4 @@
-"""The releases of vLLM that the connector supports. It uses no private member, so importing its names is the check."""
+"""The releases of vLLM that the connector supports, and the names in them that it needs."""
 
 from ...._engines.releases import Engine
 
@@ -18,6 +18,7 @@ _CALLS = [
     f"{_OFFLOAD}.cpu.rows:TensorRows",
     f"{_OFFLOAD}.cpu.worker:CPUOffloadingWorker",
     f"{_OFFLOAD}.pointer_utils:iter_pointer_groups",
+    "vllm.renderers.online_renderer:_OFFLOAD_ONLY_CONNECTORS",
     "vllm.v1.engine.core:EngineCoreProc",
 ]
 

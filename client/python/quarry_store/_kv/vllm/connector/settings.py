@@ -5,11 +5,14 @@ from dataclasses import dataclass
 from typing import Any
 
 from vllm.v1.kv_cache_interface import MambaSpec
+from vllm.v1.kv_offload.base import OffloadAccessMode
 
 from ...._core.settings import parse_setting, seconds_setting
 from ....blocks import BlockClient
 from ....errors import ConfigurationError
+from ...identity.sharing import name_setting
 from ...pace import EXTRA_WAIT_DEFAULT
+from ..keys import method_names
 
 _OWN = ["pool_bytes", "extra_wait", "handover_wait", "salt", "training_run", "harmless_rpcs"]
 _OF_VLLM = ["access_mode", "blocks_per_chunk", "offload_prompt_only", "self_describing_kv_events"]
@@ -53,6 +56,25 @@ class Settings:
         return self.given_pool_bytes // row_bytes
 
 
+def check_settings(config: Any, given: Mapping[str, Any]) -> None:
+    """Raises the errors that do not depend on the model's layers, and so need not wait for its weights."""
+    _refuse_unsupported(config, given)
+    OffloadAccessMode.from_config(vllm_settings(given)["access_mode"])
+    for name in ("salt", "training_run"):
+        name_setting(name, given.get(name))
+    method_names(given.get("harmless_rpcs"))
+    _parse(given, _given_blocks(given) or 1, step_chunks=0).connect().close()
+
+
+def check_policy(outer: Any) -> None:
+    """The policy of a `MultiConnector` also holds for its other connectors, so only the user may change it."""
+    if outer.kv_load_failure_policy != "recompute":
+        raise ConfigurationError(
+            f"with the settings of this {outer.kv_connector}, a failed load from Quarry would fail its request: "
+            'add "kv_load_failure_policy": "recompute" beside its "kv_connector"'
+        )
+
+
 def read_settings(config: Any, kv_cache_config: Any) -> Settings:
     """`config` is the engine's `VllmConfig`."""
     given = config.kv_transfer_config.kv_connector_extra_config
@@ -62,13 +84,16 @@ def read_settings(config: Any, kv_cache_config: Any) -> Settings:
     groups = [it for it in kv_cache_config.global_kv_cache_groups if it.prefix_cacheable]
     if not groups:
         raise ConfigurationError("QuarryConnector cannot serve this model, because vLLM cannot reuse any of its KV")
-    blocks_per_chunk = _blocks_per_chunk(given.get("blocks_per_chunk"), groups)
+    blocks_per_chunk = _blocks_per_chunk(_given_blocks(given), groups)
 
     step_chunks = 0
     for group in groups:
         chunks = config.scheduler_config.max_num_batched_tokens // (group.block_size * blocks_per_chunk) + 1
         step_chunks += min(chunks, _STATES_PER_STEP) if _is_recurrent(group) else chunks
+    return _parse(given, blocks_per_chunk, step_chunks)
 
+
+def _parse(given: Mapping[str, Any], blocks_per_chunk: int, step_chunks: int) -> Settings:
     pool_bytes = given.get("pool_bytes")
     return Settings(
         given,
@@ -97,14 +122,19 @@ def vllm_settings(given: Mapping[str, Any], settings: Settings | None = None) ->
     }
 
 
-def _blocks_per_chunk(setting: object, groups: list[Any]) -> int:
-    has_state = any(map(_is_recurrent, groups))
-    if setting is None:
-        return 1 if has_state else max(_CHUNK_TOKENS // int(max(it.block_size for it in groups)), 1)
-
+def _given_blocks(given: Mapping[str, Any]) -> int | None:
+    if (setting := given.get("blocks_per_chunk")) is None:
+        return None
     blocks: int = parse_setting("blocks_per_chunk", setting, int)
     if blocks < 1:
         raise ConfigurationError(f"the Quarry setting blocks_per_chunk must be at least 1, not {setting!r}")
+    return blocks
+
+
+def _blocks_per_chunk(blocks: int | None, groups: list[Any]) -> int:
+    has_state = any(map(_is_recurrent, groups))
+    if blocks is None:
+        return 1 if has_state else max(_CHUNK_TOKENS // int(max(it.block_size for it in groups)), 1)
     if has_state and blocks > 1:
         raise ConfigurationError(
             f"the Quarry setting blocks_per_chunk is {blocks}, but this model has recurrent state, which vLLM stores "
