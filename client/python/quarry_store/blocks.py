@@ -76,19 +76,31 @@ class Outcome:
 
 
 class _ErrorLog:
-    """Logs few warnings, because an outage fails every job."""
+    """Logs few warnings, because an outage fails every job, and logs the end of an outage that had a warning."""
 
-    def __init__(self) -> None:
+    def __init__(self, native: _native.Blocks) -> None:
         self.count = 0
+        self._native = native
         self._warned_at: float | None = None
+        self._has_warned = self._had_outage = False
 
     def record(self, error: QuarryError | None) -> None:
         if error is None:
+            self._record_success()
             return
         self.count += 1
+        self._had_outage = self._had_outage or self._native.outage is not None
         if self._warned_at is None or time.monotonic() - self._warned_at >= _WARNING_INTERVAL:
-            self._warned_at = time.monotonic()
+            self._warned_at, self._has_warned = time.monotonic(), True
             log_aside(logging.WARNING, "Quarry error, which only costs cache hits (%d so far): %s", self.count, error)
+
+    def _record_success(self) -> None:
+        if not self._had_outage or self._native.outage is not None:
+            return
+        if self._has_warned:
+            # An engine's log shows no lower level by default.
+            log_aside(logging.WARNING, "Quarry is available again (%d errors so far)", self.count)
+        self._has_warned = self._had_outage = False
 
 
 class Job:
@@ -163,7 +175,7 @@ class BlockClient:
         """The namespace's name."""
         settings = resolve(cluster, **options)
         self._native = _native.open_blocks(settings, namespace, budget, lock_ttl, lease_hits).wait()
-        self._errors = _ErrorLog()
+        self._errors = _ErrorLog(self._native)
         self._errors.record(self.outage)
         self._unused = UnusedHits()
 

@@ -202,7 +202,10 @@ def test_a_store_in_trouble_never_stops_or_slows_a_request(
                     assert SKIPPED in str(outcome.error)
         eventually(lambda: caplog.records)
         assert len(caplog.records) < 5
-        eventually(lambda: load(blocks, sizes) == hits(1))
+        assert "available again" not in caplog.text
+        eventually(lambda: blocks.outage is None and load(blocks, sizes) == hits(1))
+        store(blocks, {"new": 1})
+        eventually(lambda: caplog.text.count("Quarry is available again") == 1)
 
 
 def test_an_engine_starts_while_the_cluster_is_down(own_cluster: LocalCluster) -> None:
