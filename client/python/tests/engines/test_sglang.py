@@ -230,6 +230,18 @@ def test_another_release_or_build_shares_no_pages(
     assert start(model="narrow").lookup() == 0
 
 
+def test_an_argument_of_a_newer_release_separates_instances(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    def with_argument(value: int) -> Engine:
+        def describe(arguments: dict[str, Any], runners: Any) -> object:
+            return sglang_config.describe(arguments | {"kv_rotation": value}, runners)
+
+        monkeypatch.setattr(sglang_weights, "describe", describe)
+        return start(model="narrow")
+
+    assert with_argument(1).store()
+    assert [with_argument(value).lookup() for value in (1, 0)] == [6, 0]
+
+
 def test_instances_that_differ_only_in_their_operation_share_pages(start: Start) -> None:
     config = {"rope_parameters": YARN}
     pages = start(model="narrow", config=config).store()

@@ -1,7 +1,7 @@
 """Describes the parts of SGLang's configuration that change the bytes of a page. They are fixed at the start.
 
-A choice of kernel or batch size only changes the rounding, as the other requests in a batch do, and is left out.
-A name that a release does not have counts as unset.
+An argument that is wrongly left out makes a model answer with the wrong KV, whereas a needless one only costs hits.
+Every argument therefore counts unless `harmless` lists it, also in future releases.
 """
 
 import os
@@ -13,55 +13,8 @@ from sglang.srt.runtime_context import process_model_config
 
 from ..identity.plain import plain
 from .compat import SGLANG
+from .harmless import HARMLESS_ARGUMENTS
 
-_ARGUMENTS = (
-    # The model's computation.
-    "dllm_algorithm",
-    "enable_decoder_swa_bounded_replay",
-    "enable_encoder_swa_bounded_replay",
-    "enable_flashindexer",
-    "forward_hooks",
-    "inkling2_loop_num_passes",
-    "inkling2_loop_share_cache",
-    "is_embedding",
-    "model_impl",
-    "training_free_loop",
-    # The embeddings of images, video and audio.
-    "enable_precise_embedding_interpolation",
-    "mm_process_config",
-    # The quantization of weights and activations.
-    "enable_quant_communications",
-    "enable_w4a4_mxfp4_megamoe",
-    "flashinfer_mxfp4_moe_precision",
-    "kt_max_deferred_experts_per_token",
-    "kt_method",
-    "modelopt_quant",
-    "quantization",
-    "quantize_and_serve",
-    # The formats of the caches. A host pool often knows its elements only as bytes.
-    "c128_page_size",
-    "cp_kv_layout",
-    "device",
-    "disable_hybrid_swa_memory",
-    "enable_deepseek_v4_fp4_indexer",
-    "enable_dsa_cache_layer_split",
-    "enable_dsa_fp4_indexer",
-    "enable_dsa_fused_indexer",
-    "enable_fp4_indexer",
-    "enable_int8_mamba_checkpoint",
-    "enable_page_major_kv_layout",
-    "indexer_kv_cache_dtype",
-    "kv_cache_dtype",
-    "mamba_ssm_dtype",
-    "qsa_indexer_dtype",
-    # The draft model. Its layers can be a part of the KV pool, and EAGLE shifts the pages by one token.
-    "enable_multi_layer_eagle",
-    "speculative_algorithm",
-    "speculative_draft_kv_cache_dtype",
-    "speculative_draft_model_quantization",
-    "speculative_draft_sink_size",
-    "speculative_draft_window_size",
-)
 # These name a file or folder, whose content matters instead of its path.
 _FILE_ARGUMENTS = (
     "decrypted_draft_config_file",
@@ -122,7 +75,7 @@ def describe(arguments: Mapping[str, Any], runners: Sequence[Any]) -> dict[str, 
         "precision": [model.dtype, model.quantization],
         "encoding": [[dtype, card_for(dtype)] for dtype in kv_dtypes],
         "context_length": model.context_len if any(map(_depends_on_length, _rope_settings(fields))) else None,
-        "arguments": {name: arguments[name] for name in _ARGUMENTS if arguments.get(name) is not None},
+        "arguments": {name: value for name, value in arguments.items() if value is not None and _counts(name)},
         "file_arguments": list(file_arguments(arguments)),
         "environment": {name: os.environ[name] for name in _VARIABLES if name in os.environ},
     }
@@ -138,6 +91,11 @@ def card_for(dtype: object) -> tuple[int, int] | None:
     """The compute capability, if it can change how values of this dtype are stored. B200 rearranges NVFP4's scales."""
     is_quantized = getattr(dtype, "itemsize", None) == 1
     return torch.cuda.get_device_capability() if is_quantized and torch.cuda.is_available() else None
+
+
+def _counts(argument: str) -> bool:
+    """Whether the argument's value is in the key. SGLang keeps its own notes under private names."""
+    return not (argument in HARMLESS_ARGUMENTS or argument in _FILE_ARGUMENTS or argument.startswith("_"))
 
 
 def _without_length(fields: Mapping[str, Any]) -> dict[str, Any]:

@@ -58,8 +58,9 @@ class Server:
         self.failed_clears: dict[str, str] = {}
         """A private tag for each block group that may still have the pages which a user wanted to delete."""
 
-        arguments = {**get_context().resolved_server_args_dict(), "loras": get_lora().lora_paths}
+        arguments = get_context().resolved_server_args_dict()
         self.parts = describe(arguments, self._runners())
+        arguments = {**arguments, "loras": get_lora().lora_paths}
         # The default name is the model's path, which must not separate equal folders.
         name: str | None = self.serving.served_model_name
         self.name = None if name == arguments["model_path"] else name
