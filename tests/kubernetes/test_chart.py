@@ -79,8 +79,22 @@ class TestTrial:
         (stuck,) = (job for job in get("jobs")["items"] if "nodeSelector" in job["spec"]["template"]["spec"])
         assert {"activeDeadlineSeconds", "ttlSecondsAfterFinished"} <= stuck["spec"].keys()
 
-        sh("helm rollback quarry -n quarry --wait")
+        sh("helm rollback quarry -n quarry --wait --no-hooks")
         assert stuck["metadata"]["name"] not in sh("kubectl -n quarry get jobs")
+
+    def test_a_rollback_is_refused_and_an_upgrade_goes_back(self) -> None:
+        def meta_nodes() -> Object:
+            return dict(get("statefulset quarry-meta")["spec"])
+
+        earlier = meta_nodes()
+        sh(f"{HELM_UPGRADE} --wait --set meta.podAnnotations.change=new")
+        changed = meta_nodes()
+        with pytest.raises(CommandError, match="delete secret -l owner=helm,name=quarry,status=pending-rollback"):
+            sh("helm rollback quarry 1 -n quarry")
+        assert meta_nodes() == changed != earlier
+
+        REFERENCE.follow("Go back to earlier values")
+        assert meta_nodes() == earlier
 
     def test_three_meta_nodes_become_five(self) -> None:
         REFERENCE.follow("Change the number of meta nodes")
