@@ -435,28 +435,31 @@ impl SlabPool {
                 // Another caller started that attempt, with an earlier deadline. Try again.
                 Ok(Err(Some(_))) => {}
                 Err(_) if until < deadline => {}
-                Ok(Err(None)) | Err(_) => return Err(self.why_no_slab(&pools.session)),
+                Ok(Err(None)) | Err(_) => return Err(self.why_no_slab(pools)),
             }
             now = Instant::now();
         }
     }
 
     /// The error of a put that has waited for earlier ones for too long.
-    pub(crate) fn why_shed(&self, session: &Session) -> PutError {
+    pub(crate) fn why_shed(&self, pools: &SlabPools) -> PutError {
         let is_stuck = self.state.lock().openings.iter().any(|it| it.began.elapsed() >= OPENING_WAIT_MAX);
         if is_stuck {
-            return self.why_no_slab(session);
+            return self.why_no_slab(pools);
         }
         PutError::Deadline { last: "waiting for earlier puts, which the cluster stores too slowly".to_owned() }
     }
 
     /// The last grant error, or else the node that has not replied.
-    fn why_no_slab(&self, session: &Session) -> PutError {
+    fn why_no_slab(&self, SlabPools { session, endpoints, .. }: &SlabPools) -> PutError {
         if let Some(error) = self.state.lock().last_error.clone() {
             return error;
         }
         let holders: Vec<String> = self.status.arming.lock().iter().map(ToString::to_string).collect();
-        let cause = if !holders.is_empty() {
+        let cause = if endpoints.has_congested_path() {
+            // A late reply is then no fault of its node.
+            "the links are full".to_owned()
+        } else if !holders.is_empty() {
             format!("it is granted, but its holder {} has not replied", holders.join(" and "))
         } else if self.status.may_queue && self.status.progress.has_unstored_work() {
             // The shard grants further slots only as earlier ones are stored, so its leader is not at fault.

@@ -277,7 +277,7 @@ impl Writer {
                 throttle.admit_values(bytes, progress, deadline.at()).await
             };
             if admitted.is_none() {
-                let error = first_pool.why_shed(&self.session);
+                let error = first_pool.why_shed(&self.pools);
                 return group.values.iter().map(|value| (value.index, Err(error.clone()))).collect();
             }
         }

@@ -153,7 +153,8 @@ def _examine(marker: Entry, sources: dict[str, str], open_source: OpenSource) ->
 def _conditions(marker: Entry, keys: list[str]) -> Steps[dict[str, PutOptions]]:
     versions = {stat.key: stat.version for stat in (yield from marker.parent.records())}
     return {
-        marker.at_key(key).path: PutOptions(if_version=versions[key]) if key in versions else created_once({}) for key in keys
+        marker.at_key(key).path: PutOptions(if_version=versions[key]) if key in versions else created_once({})
+        for key in keys
     }
 
 
