@@ -138,13 +138,37 @@ async fn values_written_between_two_restores_of_one_backup_become_orphans() {
     restore(&mut cluster, &[&backup]).await;
     let client = cluster.client().await;
     let values = client.namespace(&values.info().name).await.unwrap();
-    // These puts reuse the grant IDs of the first ones, and the crash makes the nodes offer all pages again.
+    // The crash makes the nodes offer all pages again.
     put_all(&values, 4..8, BYTES).await;
     crash(&mut cluster).await;
     cluster.wait_recovered(TIMEOUT).await.unwrap();
     wait_for_orphans(&cluster, 4).await;
     cluster.raft_admin(&["orphan", "adopt", "--all"]).await.expect_success();
     assert_values(&values, 0..8, BYTES).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn repeated_restores_of_one_backup_give_no_number_out_twice() {
+    let mut cluster = Setup { change: |spec| spec.metas = 3, ..Setup::default() }.start().await;
+    let backup = save(&cluster, "backup").await;
+    let mut earlier = Vec::new();
+    // The data nodes run through the second restore, and restart in the third.
+    for restarts in [false, false, true] {
+        if restarts {
+            kill_all(&mut cluster).await;
+        }
+        restore(&mut cluster, &[&backup]).await;
+        let (client, values) = durable(&cluster, 2).await;
+        values.put("key", "ours").await.unwrap();
+        earlier.push((client, values));
+    }
+    let ids = BTreeSet::from_iter(earlier.iter().map(|(_, values)| values.info().id));
+    assert_eq!(ids.len(), 3);
+    assert!(earlier[1].1.put_with("key", "theirs", PutMode::Replace).await.is_err());
+
+    crash(&mut cluster).await;
+    assert_eq!(earlier[2].1.get("key").await.unwrap().unwrap().bytes, "ours");
+    cluster.assert_converged().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -158,7 +182,7 @@ async fn pages_of_a_namespace_that_the_backup_lacks_stay_until_a_newer_backup_is
     restore(&mut cluster, &[&version_6]).await;
     wait_for_orphans(&cluster, 4).await;
     cluster.raft_admin(&["orphan", "adopt", "--all"]).await.expect_failure();
-    restore(&mut cluster, &[&newer, "--generation", "3"]).await;
+    restore(&mut cluster, &[&newer]).await;
     assert_values(&values, 0..4, BYTES).await;
 }
 
@@ -223,7 +247,7 @@ async fn a_node_that_has_not_reported_since_a_restore_is_retired_only_by_force()
     kill_all(&mut cluster).await;
     let (meta, dir) = (Member::Meta(1), data_dir(&cluster, Member::Meta(1)));
     fs::remove_dir_all(&dir).unwrap();
-    restore_folder(&cluster, meta, &dir, &[&backup]).await.expect_success();
+    restore_folder(&cluster, meta, &dir, &[&backup, "--data-nodes-lost", "--generation", "2"]).await.expect_success();
     cluster.restart(meta).unwrap();
     cluster.wait_ready(TIMEOUT).await.unwrap();
     for command in [&["node", "forget", "101"][..], &["node", "decommission", "101", "--yes"]] {

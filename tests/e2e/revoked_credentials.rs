@@ -138,7 +138,7 @@ impl Operator {
             self.cluster.restart(member).unwrap();
             self.assert_refused("kept", &[member]).await;
         }
-        self.restore("new-backup", "2").await;
+        self.restore("new-backup", &[]).await;
         self.assert_refused("kept", &[META]).await;
         self.cluster.wait_ready(TIMEOUT).await.unwrap();
     }
@@ -155,7 +155,7 @@ impl Operator {
         soon("the data node has saved the list", async || (fs::read(&file).ok()? != saved).then_some(())).await;
         self.cluster.kill(FIRST, Signal::KILL).await.unwrap();
 
-        self.restore("old-backup", "3").await;
+        self.restore("old-backup", &[]).await;
         self.assert_held("last").await;
         for member in [SECOND, FIRST] {
             self.cluster.restart(member).unwrap();
@@ -171,11 +171,22 @@ impl Operator {
         for member in [FIRST, SECOND] {
             self.cluster.kill(member, Signal::KILL).await.unwrap();
         }
-        self.restore("old-backup", "4").await;
-        for node in ["101", "102"] {
-            self.assert_held("client.pem").await;
-            self.admin(&["node", "forget", node]).await.expect_success();
+        self.restore("old-backup", &[]).await;
+        // An empty folder knows no revocation, so it must not end the wait.
+        fs::remove_dir_all(self.cluster.member_dir(FIRST).join("data")).unwrap();
+        self.cluster.restart(FIRST).unwrap();
+        let log = self.cluster.log_file(FIRST);
+        let is_refused = || fs::read_to_string(&log).unwrap().contains("--data-nodes-lost").then_some(());
+        soon("the empty node is refused", async || is_refused()).await;
+        self.cluster.kill(FIRST, Signal::KILL).await.unwrap();
+        self.assert_held("client.pem").await;
+        // Any administrator may have been revoked.
+        for command in [&["node", "forget", "102"], &["snapshot", "save", &self.path("copy")]] {
+            let refused = self.admin(&[&command[..], &["--timeout", "1s"]].concat()).await.expect_failure();
+            assert!(refused.contains("waits for a data node"), "{refused}");
         }
+
+        self.restore("old-backup", &["--data-nodes-lost", "--generation", "9"]).await;
         let namespace = create_namespace(&self.cluster.client().await, 1, None).await;
         assert!(namespace.list("", None, 1).await.unwrap().entries.is_empty());
     }
@@ -189,13 +200,15 @@ impl Operator {
         assert!(matches!(&refusal, Refusal::NotReady(it) if it.why.contains("waits for a data node")), "{refusal}");
     }
 
-    async fn restore(&mut self, backup: &str, generation: &str) {
+    async fn restore(&mut self, backup: &str, more: &[&str]) {
         self.cluster.kill(META, Signal::KILL).await.unwrap();
         let dir = self.path("meta-1/data");
         fs::remove_dir_all(&dir).unwrap();
         let (backup, plan) = (self.path(backup), self.path("bootstrap.toml"));
-        let options = ["--dir", &dir, "--node", "1", "--plan", &plan, "--generation", generation, "-o", "json"];
-        tools::run("raft-admin", &[&["snapshot", "restore", &backup], &options[..]].concat()).await.expect_success();
+        let options = ["--dir", &dir, "--node", "1", "--plan", &plan, "-o", "json"];
+        tools::run("raft-admin", &[&["snapshot", "restore", &backup], &options[..], more].concat())
+            .await
+            .expect_success();
         self.cluster.restart(META).unwrap();
     }
 

@@ -47,6 +47,7 @@ async fn a_running_cluster_is_encrypted_rotated_repaired_and_restored() {
     Box::pin(cluster.read_with_one_holder_dead()).await;
     Box::pin(cluster.restore(&encrypted_backup)).await;
     cluster.assert_nothing_in_plain().await;
+    Box::pin(cluster.refuse_new_plain_nodes()).await;
 
     let logs = cluster.rig.logs();
     let keys = fs::read_to_string(cluster.rig.cluster.master_key_file()).unwrap();
@@ -107,6 +108,28 @@ impl Cluster {
         Box::pin(self.write("after")).await;
         self.assert_nothing_in_plain().await;
         self.assert_all_readable().await;
+    }
+
+    async fn refuse_new_plain_nodes(&mut self) {
+        let cluster = &mut self.rig.cluster;
+        let (meta, address) = cluster.add_meta().unwrap();
+        for member in [meta, SECOND] {
+            cluster.kill(member, Signal::KILL).await.unwrap();
+            // The new meta node may not have created it yet.
+            drop(fs::remove_dir_all(cluster.member_dir(member).join("data")));
+            let file = cluster.member_dir(member).join("config.toml");
+            fs::write(&file, fs::read_to_string(&file).unwrap().replace("master_key_file", "# ")).unwrap();
+            cluster.restart(member).unwrap();
+        }
+
+        let cause = "encrypted, as the cluster is";
+        eventually(PATIENCE, "both are refused", async || {
+            let added = cluster.raft_admin(&["member", "add", &meta.node().0.to_string(), &address.to_string()]).await;
+            assert!(!added.succeeded());
+            let log = fs::read_to_string(cluster.log_file(SECOND)).unwrap();
+            (added.stderr.contains(cause) && log.contains(cause)).then_some(())
+        })
+        .await;
     }
 
     async fn rotate_both_keys_under_a_writer(&self) {

@@ -1,9 +1,11 @@
 //! How this process identifies itself to the directory and to administrators.
 
+use super::joined::Joined;
 use crate::Labels;
 use quarry_wire::ids::NodeId;
+use std::sync::Arc;
 
-/// The node's identifiers and addresses, fixed at start.
+/// The node's identifiers and addresses, which are fixed at start, and the generation that it has joined.
 #[derive(Clone)]
 pub(crate) struct Identity {
     pub(crate) id: NodeId,
@@ -13,4 +15,5 @@ pub(crate) struct Identity {
     pub(crate) address: String,
     pub(crate) admin_address: Option<String>,
     pub(crate) labels: Labels,
+    pub(crate) joined: Arc<Joined>,
 }

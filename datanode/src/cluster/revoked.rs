@@ -37,15 +37,15 @@ pub(crate) fn load(data_dir: &Path, trust: &Trust, view: &NodeView) {
     });
 }
 
-/// `apply` returns `None` for damage. An unusable file does not stop the node, because the first heartbeat brings the
-/// list again.
-fn load_file(path: &Path, apply: impl FnOnce(&[u8]) -> Option<()>) {
+/// `apply` returns `None` for damage. An unusable file does not stop the node, because the meta nodes bring its
+/// contents again.
+pub(super) fn load_file(path: &Path, apply: impl FnOnce(&[u8]) -> Option<()>) {
     let problem = match disk::read(path).map(|file| file.map(|bytes| apply(&bytes))) {
         Ok(None | Some(Some(()))) => return,
         Ok(Some(None)) => format!("the file {} is damaged", path.display()),
         Err(error) => error.to_string(),
     };
-    tracing::warn!(problem, "revocations may be unknown until a meta node replies");
+    tracing::warn!(problem, "ignoring a file whose contents the meta nodes bring again");
 }
 
 /// Rewrites each file whenever its contents change, until cancelled.
@@ -62,15 +62,15 @@ pub(crate) async fn keep_saved(data_dir: PathBuf, trust: Trust, view: Arc<NodeVi
 }
 
 /// Retries until the file is written.
-async fn save(path: &Path, bytes: &[u8]) {
+pub(super) async fn save(path: &Path, bytes: &[u8]) {
     loop {
-        let (path, bytes) = (path.to_owned(), bytes.to_vec());
-        let error = match spawn_blocking(move || disk::replace(&path, &bytes)).await {
+        let (target, bytes) = (path.to_owned(), bytes.to_vec());
+        let error = match spawn_blocking(move || disk::replace(&target, &bytes)).await {
             Ok(Ok(())) => return,
             Ok(Err(error)) => error.to_string(),
             Err(error) => error.to_string(),
         };
-        tracing::warn!(error, "the revocations are not saved yet");
+        tracing::warn!(error, file = %path.display(), "a file is not saved yet");
         sleep(RETRY).await;
     }
 }

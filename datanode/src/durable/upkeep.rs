@@ -27,6 +27,7 @@ pub(crate) fn status(journal: &Journal) -> v1::JournalStatus {
     let pace = journal.pace();
     let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
     v1::JournalStatus {
+        is_encrypted: journal.is_encrypted(),
         state: state.into(),
         fault,
         capacity_bytes: status.capacity_bytes,

@@ -217,6 +217,11 @@ impl Journal {
         self.contents.status()
     }
 
+    /// Whether new records are encrypted.
+    pub(crate) fn is_encrypted(&self) -> bool {
+        self.contents.keys.is_some()
+    }
+
     /// See [`Contents::is_hung`].
     pub(crate) fn is_hung(&self) -> bool {
         self.contents.is_hung()

@@ -174,6 +174,8 @@ impl Registrar {
             blank_journal: self.journal.status().is_blank,
             starting: !self.store.registration().borrow().has_registered,
             revocations: self.cluster.view().revocations().map(|list| list.encode().into()).unwrap_or_default(),
+            joined_generation: self.identity.joined.last().map(|generation| generation.0),
+            is_plain: !self.journal.is_encrypted(),
         };
         let metas = self.cluster.metas();
         let call = metas.call_leader(DIRECTORY, rpc::register_region(&request), Instant::now() + CALL_TIMEOUT);
@@ -187,6 +189,7 @@ impl Registrar {
         if !self.cluster.see_generation(Generation(reply.generation)) {
             return Err("a meta node replied with a stale generation".to_owned());
         }
+        self.identity.joined.record(Generation(reply.generation));
         let incarnation = convert::required("incarnation", reply.incarnation).map_err(|error| error.to_string())?;
         let begun = self.store.begin(region, Incarnation::from(incarnation)).await;
         begun.map(|record| self.cluster.view().sign(record)).map_err(|error| error.to_string())

@@ -5,6 +5,7 @@ use crate::{
     DataNodeConfig, DataNodeError,
     cluster::{
         identity::Identity,
+        joined::Joined,
         meta_client::{Channels, MetaClient},
         revoked,
         view::NodeView,
@@ -80,12 +81,15 @@ impl DataNode {
             tier.clone(),
         ));
         let DataNodeConfig { node: id, heartbeat, trust, .. } = config;
+        let has_contents = !journal.status().is_blank || view.revocations().is_some();
+        let joined = Arc::new(Joined::load(&config.data_dir, has_contents));
         let identity = Identity {
             id,
             instance: entropy::key().max(1),
             address: config.advertise.unwrap_or_else(|| address.to_string()),
             admin_address: config.admin_address,
             labels: config.labels,
+            joined: Arc::clone(&joined),
         };
         if let Some(problem) = loopback_warning(&identity.address, rails.first().ports.ip()) {
             tracing::warn!(problem, "the fabric is reachable only from this host");
@@ -196,6 +200,7 @@ impl DataNode {
         }
         tasks.spawn(stop.clone().run_until_cancelled_owned(Arc::clone(&heartbeats).run()));
         tasks.spawn(stop.clone().run_until_cancelled_owned(revoked::keep_saved(config.data_dir, trust.clone(), view)));
+        tasks.spawn(stop.clone().run_until_cancelled_owned(async move { joined.keep_saved().await }));
         tasks.spawn(stop.clone().run_until_cancelled_owned(Arc::clone(&store).run_expiry()));
         tasks.spawn(stop.clone().run_until_cancelled_owned(Arc::clone(&reporter).run()));
         tasks.spawn(stop.clone().run_until_cancelled_owned(upkeep::watch_faults(journal.clone(), reporter)));

@@ -2,7 +2,8 @@
 //!
 //! Every gRPC handler passes the gate. It is *closed* at shutdown. It is *fenced*, which has nothing to do with lanes,
 //! once this node learns that the cluster has begun a newer generation without it. It is *held* while a restored
-//! cluster may lack revocations, and then admits only the calls that nodes and operators need to end that state.
+//! cluster may lack revocations, and then admits only the calls that nodes need, and those that neither
+//! reveal nor change anything for good.
 
 use crate::calls::refusals;
 use quarry_proto::refusal::Refusal;
@@ -18,8 +19,8 @@ use tokio_util::task::{TaskTracker, task_tracker::TaskTrackerToken};
 use tonic::{Request, Response, Status};
 
 /// Why a held gate refuses a call.
-const HELD: &str = "the restored cluster waits for a data node, which knows the newest revocations: start one, or \
-                    remove those that are lost with raft-admin node forget";
+pub(crate) const HELD: &str = "the restored cluster waits for a data node, which knows the newest revocations: start one \
+                               with its folder, or repeat the restore or recovery with --data-nodes-lost";
 
 /// Admits calls until shutdown and tracks those in progress.
 pub(crate) struct Gate {

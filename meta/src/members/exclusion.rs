@@ -17,7 +17,7 @@ use crate::{
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use quarry_meta_state::Directory;
 use quarry_proto::v1;
-use quarry_raft::RaftNodeId;
+use quarry_raft::{Host, RaftNodeId};
 use quarry_wire::ids::NodeId;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
@@ -30,6 +30,7 @@ pub(crate) async fn detect(
     directory: Arc<Hosted<Directory>>,
     health: Arc<Health>,
     gate: Arc<Gate>,
+    host: Host,
 ) {
     let own = config.node;
     while directory.read(|directory| may_connect(directory, own)) {
@@ -39,10 +40,10 @@ pub(crate) async fn detect(
             peers.iter().map(|(node, address)| fetch_status(&config.trust, *node, address, deadline)).collect();
         while let Some(reply) = replies.next().await {
             let Some(reply) = reply.ok().filter(|reply| reply.cluster[..] == config.cluster.0) else { continue };
-            let generation = directory.read(|directory| directory.cluster().map(|_| directory.generation().0));
-            let outdated = generation.filter(|generation| *generation < reply.generation);
-            if let Some(generation) = outdated {
-                let reason = old_generation_advice(own, generation, reply.generation);
+            // The directory's generation can rise through the log, where a member may lag.
+            let theirs = if reply.folder_generation == 0 { reply.generation } else { reply.folder_generation };
+            if directory.read(|directory| directory.cluster().is_some()) && host.generation() < theirs {
+                let reason = old_generation_advice(own, host.generation(), reply.generation);
                 gate.fence(reason.clone());
                 if !reports_removal(&reply, own) {
                     return health.exclude(reason);

@@ -188,6 +188,7 @@ impl MetaNode {
             Arc::clone(&groups.directory),
             Arc::clone(&health),
             Arc::clone(&gate),
+            host.clone(),
         ));
         let journals = Arc::new(Journals::new(Arc::clone(&groups), Arc::clone(&liveness), holders));
         let origins = Arc::new(Origins::new(Arc::clone(&config), objects, Arc::clone(&groups), Arc::clone(&liveness)));
@@ -393,14 +394,13 @@ fn spawn_object_tasks(
     }
 }
 
-/// Checks that the Raft folder's generation, which links use, equals the directory's. They are raised together.
+/// Checks that the directory has reached the Raft folder's generation, which links use. A restore raises both, and the
+/// roll call only the former.
 fn check_generation(dir: &std::path::Path, host: &Host, directory: &Hosted<Directory>) -> Result<(), MetaError> {
     let folder = host.generation();
     let recorded = directory.read(|state| state.cluster().map(|_| state.generation().0));
     match recorded {
-        Some(directory) if directory != folder => {
-            Err(MetaError::Generations { dir: dir.to_owned(), folder, directory })
-        }
+        Some(directory) if directory < folder => Err(MetaError::Generations { dir: dir.to_owned(), folder, directory }),
         Some(_) | None => Ok(()),
     }
 }

@@ -21,5 +21,5 @@ pub use folder::{RecoveryReport, is_vacant};
 pub use log::{LogLine, damage, dump, groups};
 pub use quarry_raft::{FoundGroup, FoundVote, LogPosition, Member};
 pub use restore::{RestorePlan, restore, restore_resharded};
-pub use state::NewMeta;
+pub use state::{DataNodes, NewMeta};
 pub use survivor::Survivor;

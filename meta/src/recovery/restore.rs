@@ -3,7 +3,7 @@
 use super::{
     error::RecoveryError,
     folder::{RecoveryReport, install, is_vacant},
-    state::{ClusterState, NewMeta, next_generation},
+    state::{ClusterState, DataNodes, NewMeta, next_generation},
 };
 use crate::{
     folder::encryption,
@@ -28,10 +28,12 @@ pub struct RestorePlan {
     pub shards: u32,
     /// All meta nodes of the restored cluster. The list must be the same on every node.
     pub metas: Vec<NewMeta>,
-    /// The new generation, by default the backup's plus one. It must exceed every generation that the cluster has used.
+    /// The new generation, by default the backup's plus one. The cluster raises it above any that a data node has joined.
     pub generation: Option<Generation>,
     /// A revocation list that is newer than the backup.
     pub revocations: Option<Signed<Revocations>>,
+    /// Whether any data node has kept its folder.
+    pub data_nodes: DataNodes,
 }
 
 /// Creates the data folder of one meta node from a backup. All nodes must use the same backup and plan. With
@@ -93,7 +95,7 @@ fn create_folder(
     }
     let generation = next_generation(state.generation(), plan.generation)?;
     let retained = plan.metas.iter().map(|meta| meta.node).collect();
-    state.begin_generation(generation, &retained, &plan.metas, plan.revocations.clone())?;
+    state.begin_generation(generation, &retained, &plan.metas, plan.revocations.clone(), plan.data_nodes)?;
     if plan.shards != backup.manifest().shards {
         state.reshard(plan.shards)?;
     }

@@ -31,6 +31,15 @@ pub struct NewMeta {
     pub certificate: Signed<Certificate>,
 }
 
+/// Whether the cluster can learn from its data nodes what has happened since its state was saved.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum DataNodes {
+    /// It serves nobody until one of them has brought the newest revocations, and the last generation.
+    Return,
+    /// It serves at once, so the operator must supply both.
+    AreLost,
+}
+
 /// The state of every group, with the position of its last applied entry.
 pub(super) struct ClusterState {
     pub(super) directory: (Directory, LogPosition),
@@ -81,6 +90,7 @@ impl ClusterState {
         retained: &BTreeSet<NodeId>,
         metas: &[NewMeta],
         revocations: Option<Signed<Revocations>>,
+        data_nodes: DataNodes,
     ) -> Result<(), RecoveryError> {
         for (shard, _) in &mut self.shards {
             shard.apply(shard.log_time(), ShardCommand::ENTER_BASELINE);
@@ -88,7 +98,10 @@ impl ClusterState {
         let directory = &mut self.directory.0;
         directory.apply(directory.log_time(), DirectoryCommand::ENTER_BASELINE);
         apply(directory, DirectoryCommand::RaiseGeneration { generation })?;
-        directory.await_data_nodes();
+        match data_nodes {
+            DataNodes::Return => directory.await_data_nodes(),
+            DataNodes::AreLost => directory.give_up_data_nodes(),
+        }
         // Collect these first, because the list may revoke their certificates.
         let is_dropped = |node: &NodeId| !retained.contains(node) && directory.regions_of(*node).next().is_none();
         let dropped: Vec<NodeId> = directory.metas().map(|meta| meta.id).filter(is_dropped).collect();

@@ -3,7 +3,7 @@
 use super::{
     error::RecoveryError,
     folder::{RecoveryReport, check_exists, install, report},
-    state::{ClusterState, next_generation},
+    state::{ClusterState, DataNodes, next_generation},
 };
 use crate::folder::{disk, encryption};
 use quarry_encryption::{KeyStore, MasterKeySource};
@@ -86,7 +86,11 @@ impl Survivor {
     ///
     /// # Errors
     /// [`RecoveryError`]. A failure may leave a staged folder, which blocks startup until a recovery completes.
-    pub fn recover(self, generation: Option<Generation>) -> Result<RecoveryReport, RecoveryError> {
+    pub fn recover(
+        self,
+        generation: Option<Generation>,
+        data_nodes: DataNodes,
+    ) -> Result<RecoveryReport, RecoveryError> {
         let Self { dir, cluster, node, offline, keys, masters } = self;
         let to_error = |operation: String| move |source| RecoveryError::Disk { operation, source };
         let Some(offline) = offline else {
@@ -111,7 +115,7 @@ impl Survivor {
         if state.directory.0.is_retired(node) {
             return Err(RecoveryError::Retired { node });
         }
-        state.begin_generation(next, &BTreeSet::from([node]), &[], None)?;
+        state.begin_generation(next, &BTreeSet::from([node]), &[], None, data_nodes)?;
         let left = disk::staged(&dir);
         if left.exists() {
             // An interrupted recovery left this incomplete folder. The old one is still in place.

@@ -92,6 +92,7 @@ impl StatusReporter {
             node: self.config.node.0,
             cluster: cluster.into(),
             generation,
+            folder_generation: self.host.generation(),
             build: env!("CARGO_PKG_VERSION").to_owned(),
             groups: std::iter::once(group_status(&self.groups.directory, timing)).chain(shards).collect(),
             data_nodes,

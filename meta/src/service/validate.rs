@@ -158,6 +158,12 @@ pub(crate) fn forgotten(node: NodeId) -> Refusal {
     Refusal::node_refused(v1::node_refused::Reason::Retired, node.0, why)
 }
 
+/// The refusal of a new node that would store the data of an encrypted cluster readably.
+pub(crate) fn plain_node(node: NodeId) -> Refusal {
+    let expected = "encrypted, as the cluster is: start it with the section [encryption]";
+    Refusal::malformed(&node.to_string(), expected, "a plain folder")
+}
+
 /// Converts the directory's refusal of a node command to its wire form.
 pub(crate) fn node_refused(refusal: NodeRefusal) -> Refusal {
     match refusal {

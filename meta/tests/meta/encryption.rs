@@ -8,7 +8,7 @@ use quarry_encryption::{DataKey, MasterKey, MasterKeySource, MasterKeys};
 use quarry_meta::{
     MetaConfig, MetaNode,
     backup::{Backup, BackupWriter},
-    recovery::{self, Survivor},
+    recovery::{self, DataNodes, Survivor},
 };
 use quarry_proto::v1::{self, save_group_request::Destination};
 use quarry_wire::ids::NodeId;
@@ -104,7 +104,12 @@ async fn one_encrypted_node_hides_keys_in_its_folder_and_in_backups_through_rota
     cluster.node(THIRD).shut_down().await;
     Box::pin(assert_no_start_without_its_keys(&cluster.nodes[0], &old, &new)).await;
 
-    let kept = Survivor::open(&dir, THIRD, Some(&source(&new))).unwrap().recover(None).unwrap().kept.unwrap();
+    let kept = Survivor::open(&dir, THIRD, Some(&source(&new)))
+        .unwrap()
+        .recover(None, DataNodes::Return)
+        .unwrap()
+        .kept
+        .unwrap();
     assert!(!reveals(&dir));
     cluster.restart(THIRD).await;
     let third = &cluster.nodes[0];

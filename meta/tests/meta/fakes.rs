@@ -101,7 +101,7 @@ impl DataNode {
             instance: self.id.0,
             blank_journal: false,
             starting: false,
-            revocations: Vec::new().into(),
+            ..Default::default()
         }
     }
 

@@ -8,7 +8,7 @@ use futures::StreamExt as _;
 use quarry_meta::{
     MetaConfig, MetaError, MetaNode,
     backup::{Backup, BackupWriter, Origin, PartHead},
-    recovery::{self, NewMeta, RecoveryError, RestorePlan, Survivor},
+    recovery::{self, DataNodes, NewMeta, RecoveryError, RestorePlan, Survivor},
 };
 use quarry_proto::{
     convert::required,
@@ -99,6 +99,7 @@ fn plan_of(node: &Node) -> [NewMeta; 1] {
 
 pub(crate) fn plan(cluster: &Cluster, metas: &[u64]) -> RestorePlan {
     RestorePlan {
+        data_nodes: DataNodes::Return,
         cluster: UUID,
         root: root().public(),
         shards: 2,
@@ -266,9 +267,9 @@ async fn one_survivor_recovers_the_cluster_in_the_next_generation() {
     fs::create_dir_all(dir.join("raft.next/log")).unwrap();
     let config = crate::cluster::config(NodeId(1), &cluster.nodes[0].dir, cluster.nodes[0].address, 2);
     assert!(matches!(MetaNode::start(config.clone()).await, Err(MetaError::InterruptedRecovery { .. })));
-    let too_low = survivor(&dir, NodeId(1)).await.recover(Some(Generation(1))).unwrap_err();
+    let too_low = survivor(&dir, NodeId(1)).await.recover(Some(Generation(1)), DataNodes::Return).unwrap_err();
     assert!(matches!(too_low, RecoveryError::Generation { current: Generation(1), .. }), "{too_low}");
-    let report = survivor(&dir, NodeId(1)).await.recover(None).unwrap();
+    let report = survivor(&dir, NodeId(1)).await.recover(None, DataNodes::Return).unwrap();
     assert_eq!((report.generation, report.namespaces, report.metas.len()), (SECOND, 1, 1));
     assert!(report.kept.unwrap().join("FORMAT").exists(), "the old folder is kept");
     // A recovery interrupted between its two renames.
@@ -276,7 +277,7 @@ async fn one_survivor_recovers_the_cluster_in_the_next_generation() {
     assert!(matches!(MetaNode::start(config).await, Err(MetaError::InterruptedRecovery { .. })));
     let halfway = survivor(&dir, NodeId(1)).await;
     assert_eq!((halfway.generation(), halfway.groups().unwrap().len()), (None, 0));
-    assert_eq!(halfway.recover(None).unwrap().generation, SECOND);
+    assert_eq!(halfway.recover(None, DataNodes::Return).unwrap().generation, SECOND);
     let cut = recovery::dump(&dir, None, 0, LogIndex(0), LogIndex(u64::MAX), none).unwrap();
     assert!(cut.is_some_and(|cut| cut.0 + 1 > kinds.len() as u64), "the old entries are purged: {cut:?}");
 

@@ -6,7 +6,7 @@ use crate::{
 };
 use quarry_meta::{
     backup::{Backup, BackupWriter, Origin, PartHead},
-    recovery::{self, NewMeta, RestorePlan},
+    recovery::{self, DataNodes, NewMeta, RestorePlan},
 };
 use quarry_meta_state::{
     Directory, Shard,
@@ -57,7 +57,15 @@ async fn aged() -> Cluster {
     fs::remove_dir_all(dir).unwrap();
     let metas = vec![NewMeta { node: id, address, certificate: identity(id, Role::Meta).1 }];
     let (generation, revocations) = (None, None);
-    let plan = RestorePlan { cluster: UUID, root: root().public(), shards: 1, metas, generation, revocations };
+    let plan = RestorePlan {
+        cluster: UUID,
+        root: root().public(),
+        shards: 1,
+        metas,
+        generation,
+        revocations,
+        data_nodes: DataNodes::Return,
+    };
     recovery::restore(&backup(&files.path().join("backup")), &plan, dir, id, None).unwrap();
     cluster.restart(NodeId(1)).await;
     cluster

@@ -1,7 +1,7 @@
 //! Folders whose groups are below the baseline state version.
 
 use crate::cluster::{Cluster, Node, UUID, identity, refusal, root, until};
-use quarry_meta::recovery::Survivor;
+use quarry_meta::recovery::{DataNodes, Survivor};
 use quarry_meta_state::{
     Directory, RequestId, Shard, StateVersion,
     directory::{self, DirectoryCommand, Policy},
@@ -117,7 +117,7 @@ async fn leaders_raise_their_groups_unasked_and_need_only_a_majority() {
 async fn a_recovery_raises_all_groups_offline() {
     let cluster = stopped(1, Vec::new(), Vec::new()).await;
     let node = &cluster.nodes[0];
-    Survivor::open(node.dir.path(), node.id, None).unwrap().recover(None).unwrap();
+    Survivor::open(node.dir.path(), node.id, None).unwrap().recover(None, DataNodes::Return).unwrap();
 
     assert!(is_marked(node));
     let offline = Offline::open(&node.dir.path().join("raft"), None).unwrap();

@@ -43,6 +43,8 @@ mod removal;
 #[cfg(test)]
 mod renewal;
 #[cfg(test)]
+mod restore;
+#[cfg(test)]
 mod rollback;
 #[cfg(test)]
 mod served;

@@ -53,7 +53,7 @@ async fn encrypted_peer(config: &MetaConfig, groups: &Groups, deadline: Instant)
 }
 
 /// Returns `node` if it reports a master key.
-async fn if_encrypted(config: &MetaConfig, node: NodeId, address: &str) -> Option<NodeId> {
+pub(super) async fn if_encrypted(config: &MetaConfig, node: NodeId, address: &str) -> Option<NodeId> {
     let dialer = Dialer::new(&config.trust, Expect::meta(node), address).ok()?;
     let channel = dialer.connect().await.ok()?;
     let status = rpc::encryption_status(&v1::EncryptionStatusRequest {}).send(channel, None).await.ok()?;

@@ -3,6 +3,7 @@
 //! A change is refused if the node is unreachable, has foreign Raft data or lags, or if the new voters would have no
 //! responsive quorum. [`crate::members::change`] executes accepted changes.
 
+use super::backup_key::if_encrypted;
 use crate::{
     calls::refusals::{RETRY, not_bootstrapped, not_ready, unexpected_outcome},
     config::MetaConfig,
@@ -13,7 +14,7 @@ use crate::{
         peers::{check_group_count, collect_statuses, fetch_status, peer_deadline},
         upgrade,
     },
-    service::validate::node_refused,
+    service::validate::{node_refused, plain_node},
 };
 use quarry_meta_state::{
     Directory, Shard,
@@ -159,6 +160,13 @@ async fn admit_joining(
             "{node} at {address} already has Raft data that does not match this cluster: start it with an empty folder and a new number"
         );
         return Err(Refusal::node_refused(Reason::NotBlank, node.0, why));
+    }
+    if held.is_none() && config.master_keys.is_some() {
+        match timeout_at(peer_deadline(deadline), if_encrypted(config, node, address)).await {
+            Ok(Some(_)) => {}
+            Ok(None) => return Err(plain_node(node)),
+            Err(_) => return Err(Refusal::node_refused(Reason::Silent, node.0, format!("{node} does not respond"))),
+        }
     }
     let certificate = if certificate.is_empty() { &status.certificate } else { certificate };
     let certificate: Signed<Certificate> = convert::signed(certificate)?;

@@ -76,7 +76,7 @@ impl Admin for AdminService {
             self.upgrader.wait_until_finished(deadline).await?;
             Ok(v1::FinishUpgradeReply { state_version: StateVersion::NEWEST.number().into() })
         };
-        self.gate.call_unheld(finish).await
+        self.gate.call(finish).await
     }
 
     async fn status(&self, _: Request<v1::StatusRequest>) -> Result<Response<v1::StatusReply>, Status> {
@@ -109,14 +109,14 @@ impl Admin for AdminService {
             backup_key::check_destination(config, host, groups, request, deadline).await?;
             backup::save(config, groups, gate, saving, request, deadline).await
         };
-        Ok(gate.call_unheld(save).await?.map(StreamExt::boxed))
+        Ok(gate.call(save).await?.map(StreamExt::boxed))
     }
 
     async fn new_backup_key(
         &self,
         _: Request<v1::NewBackupKeyRequest>,
     ) -> Result<Response<v1::NewBackupKeyReply>, Status> {
-        self.gate.call_unheld(async { Ok(backup_key::new_key(&self.host)) }).await
+        self.gate.call(async { Ok(backup_key::new_key(&self.host)) }).await
     }
 
     async fn apply_revocations(
@@ -132,9 +132,7 @@ impl Admin for AdminService {
         request: Request<v1::ChangeMembersRequest>,
     ) -> Result<Response<v1::ChangeMembersReply>, Status> {
         let deadline = self.gate.deadline(&request);
-        self.gate
-            .call_unheld(members::change(&self.config, &self.host, &self.groups, request.into_inner(), deadline))
-            .await
+        self.gate.call(members::change(&self.config, &self.host, &self.groups, request.into_inner(), deadline)).await
     }
 
     async fn set_standing(
@@ -143,7 +141,7 @@ impl Admin for AdminService {
     ) -> Result<Response<v1::SetStandingReply>, Status> {
         let deadline = self.gate.deadline(&request);
         let Self { config, groups, changing_standing, gate, .. } = self;
-        gate.call_unheld(members::set_standing(config, groups, changing_standing, request.into_inner(), deadline)).await
+        gate.call(members::set_standing(config, groups, changing_standing, request.into_inner(), deadline)).await
     }
 
     async fn forget_node(
@@ -151,7 +149,7 @@ impl Admin for AdminService {
         request: Request<v1::ForgetNodeRequest>,
     ) -> Result<Response<v1::ForgetNodeReply>, Status> {
         let deadline = self.gate.deadline(&request);
-        self.gate.call_unheld(members::forget(&self.groups, request.into_inner(), deadline)).await
+        self.gate.call(members::forget(&self.groups, request.into_inner(), deadline)).await
     }
 
     async fn transfer_leader(

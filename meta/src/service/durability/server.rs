@@ -153,7 +153,7 @@ impl Durability for DurabilityService {
 
     async fn evacuate(&self, request: Request<v1::EvacuateRequest>) -> Result<Response<v1::EvacuateReply>, Status> {
         let deadline = self.gate.deadline(&request);
-        self.gate.call_unheld(self.evacuate_node(request.into_inner(), deadline)).await
+        self.gate.call(self.evacuate_node(request.into_inner(), deadline)).await
     }
 
     async fn drain_progress(
@@ -172,7 +172,7 @@ impl Durability for DurabilityService {
         request: Request<v1::ForgetDiskRequest>,
     ) -> Result<Response<v1::ForgetDiskReply>, Status> {
         let deadline = self.gate.deadline(&request);
-        self.gate.call_unheld(self.liveness.missing_disks.forget(&self.groups, request.into_inner(), deadline)).await
+        self.gate.call(self.liveness.missing_disks.forget(&self.groups, request.into_inner(), deadline)).await
     }
 
     async fn list_orphans(
@@ -180,7 +180,7 @@ impl Durability for DurabilityService {
         request: Request<v1::ListOrphansRequest>,
     ) -> Result<Response<v1::ListOrphansReply>, Status> {
         let deadline = self.gate.deadline(&request);
-        self.gate.call_unheld(orphans::list(&self.groups, request.into_inner(), deadline)).await
+        self.gate.call(orphans::list(&self.groups, request.into_inner(), deadline)).await
     }
 
     async fn decide_orphans(

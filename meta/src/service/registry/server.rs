@@ -7,7 +7,7 @@ use super::{
     damage,
     heartbeat::{heartbeat, incarnations},
     re_sign,
-    roll_call::RollCall,
+    roll_call::{RollCall, has_new_folder, pass_generation},
     stops,
 };
 use crate::{
@@ -22,7 +22,7 @@ use crate::{
         liveness::NodeLiveness,
     },
     groups::Groups,
-    service::validate::{forgotten, node_refused},
+    service::validate::{forgotten, node_refused, plain_node},
 };
 use quarry_meta_state::directory::{DirectoryCommand, DirectoryOutcome, Labels, regions::RegionRefusal};
 use quarry_proto::{
@@ -35,7 +35,7 @@ use quarry_raft::Host;
 use quarry_trust::Caller;
 use quarry_wire::{
     certificate::{Certificate, Role},
-    ids::{Incarnation, NodeId, RegionId},
+    ids::{Generation, Incarnation, NodeId, RegionId},
     limits::{REGION_BYTES_MAX, REGION_BYTES_MIN},
     signed::Signed,
 };
@@ -93,8 +93,12 @@ impl RegistryService {
         let node = region.node;
         let index = region.index;
         let bytes = request.length;
+        self.pass_generation(request.joined_generation, deadline).await?;
         // The list counts even if the node is refused below, and may itself revoke the node's key.
-        self.roll_call.admit(&self.config, &self.groups, node, &request.revocations, deadline).await?;
+        self.roll_call.admit(&self.config, &self.groups, node, &request, deadline).await?;
+        if request.is_plain && has_new_folder(&request) && self.is_encrypted_without(node) {
+            return Err(plain_node(node));
+        }
         if request.starting {
             let starts = &self.liveness.refused_starts;
             self.groups.directory.read(|directory| starts.record(directory, node, &request.address, Instant::now()));
@@ -148,6 +152,19 @@ impl RegistryService {
         })
     }
 
+    async fn pass_generation(&self, joined: Option<u32>, deadline: Instant) -> Result<(), Refusal> {
+        let (restored, joined) = (Generation(self.host.generation()), Generation(joined.unwrap_or(0)));
+        Box::pin(pass_generation(&self.groups, restored, joined, deadline)).await
+    }
+
+    /// Whether this node encrypts, and the cluster has data nodes besides `node`, of which none is known to be plain.
+    fn is_encrypted_without(&self, node: NodeId) -> bool {
+        let mut others = self.groups.directory.read(|directory| Vec::from_iter(directory.data_nodes()));
+        others.retain(|other| *other != node);
+        let may_encrypt = |other: &NodeId| self.liveness.journal(*other).is_none_or(|journal| journal.is_encrypted);
+        self.config.master_keys.is_some() && !others.is_empty() && others.iter().all(may_encrypt)
+    }
+
     /// Ends the incarnations that the caller names, so that a late call cannot harm the node's next process.
     async fn end_incarnations(
         &self,
@@ -193,11 +210,15 @@ impl Registry for RegistryService {
     }
 
     async fn heartbeat(&self, request: Request<v1::HeartbeatRequest>) -> Result<Response<v1::HeartbeatReply>, Status> {
+        let deadline = self.gate.deadline(&request);
         let caller = Caller::of(request.extensions());
         self.gate
             .call_unheld(async {
                 let node = NodeId(request.get_ref().node);
                 caller.is_node(Role::DataNode, node, "Heartbeat")?;
+                // A node that has run through a repeated restore sees no reason to register again.
+                let held = request.get_ref().regions.iter().filter_map(|region| region.incarnation);
+                self.pass_generation(held.map(|incarnation| incarnation.generation).max(), deadline).await?;
                 heartbeat(&self.groups, &self.liveness, request.into_inner())
             })
             .await

@@ -12,7 +12,10 @@ use super::{
 use crate::ids;
 use quarry_wire::{
     certificate::Role,
-    ids::{ExtentId, ExtentIndex, FeedNumber, Incarnation, LendNumber, NodeId, RegionEpoch, RegionId, RegionIndex},
+    ids::{
+        ExtentId, ExtentIndex, FeedNumber, Generation, Incarnation, LendNumber, NodeId, RegionEpoch, RegionId,
+        RegionIndex,
+    },
     limits::{
         EXTENT_BYTES, EXTENTS_PER_SMALL_REGION, FABRIC_ADDRESS_BYTES_MAX, FRAME_ALIGN, PROVIDER_NAME_BYTES_MAX,
         REGION_BYTES_FULL, REGION_BYTES_MAX, REGION_BYTES_MIN, extent_bytes,
@@ -26,6 +29,8 @@ use std::collections::BTreeSet;
 /// The boot ID of a region that has not registered since a restore. A process never has it. It is a reserved value and
 /// no `Option`, so that every state version can store it.
 const NOT_BOOTED: u128 = 0;
+/// The same for a region whose node the operator has declared lost.
+const NOT_AWAITED: u128 = 1;
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct RegionEntry {
@@ -228,16 +233,36 @@ impl Directory {
     /// Forgets all registrations offline, directly after [`super::DirectoryCommand::RaiseGeneration`], so that
     /// [`Self::awaited_data_nodes`] can tell when a data node has returned.
     pub fn await_data_nodes(&mut self) {
+        self.reset_boot_ids(NOT_BOOTED);
+    }
+
+    /// Like [`Self::await_data_nodes`], if none of them will return.
+    pub fn give_up_data_nodes(&mut self) {
+        self.reset_boot_ids(NOT_AWAITED);
+    }
+
+    fn reset_boot_ids(&mut self, boot_id: u128) {
         for stored in self.regions.values_mut() {
             assert!(!stored.state.up, "a new generation ends all incarnations");
-            stored.boot_id = NOT_BOOTED;
+            stored.boot_id = boot_id;
         }
+    }
+
+    /// Whether a data node that has `joined` this generation, or a later one, must have done so in another history: no
+    /// node has registered since the bootstrap or restore.
+    #[must_use]
+    pub fn is_repeating(&self, joined: Generation) -> bool {
+        self.cluster.is_some() && joined >= self.generation() && self.is_without_registration()
+    }
+
+    fn is_without_registration(&self) -> bool {
+        self.regions.values().all(|stored| stored.boot_id == NOT_BOOTED)
     }
 
     /// The data nodes that may return after a restore. It is empty once any data node has registered since.
     #[must_use]
     pub fn awaited_data_nodes(&self) -> BTreeSet<NodeId> {
-        if self.regions.values().any(|stored| stored.boot_id != NOT_BOOTED) {
+        if !self.is_without_registration() {
             return BTreeSet::new();
         }
         let may_return = |node: &NodeId| self.node(*node).is_some_and(|it| it.standing != Standing::Decommissioned);

@@ -1,6 +1,6 @@
 //! `raft-admin recover`: restarts the cluster from one meta node after permanent loss of quorum.
 
-use crate::snapshot::{as_source, print_report, read_master_keys, recovery_failure};
+use crate::snapshot::{History, as_source, print_report, read_master_keys, recovery_failure};
 use clap::Args;
 use comfy_table::{Table, presets};
 use quarry_keys::master_key::MasterKeyArgs;
@@ -10,7 +10,7 @@ use quarry_tools_common::{
     owner, stderr,
     stdout::line,
 };
-use quarry_wire::ids::{Generation, NodeId};
+use quarry_wire::ids::NodeId;
 use serde_json::{Value, json};
 use std::{io, path::PathBuf, process::ExitCode};
 
@@ -31,9 +31,8 @@ pub(crate) struct Recover {
     /// Only show the folder's contents.
     #[arg(long, conflicts_with = "confirm")]
     look: bool,
-    /// The new generation, if the next one was already used. It must exceed every earlier generation of the cluster.
-    #[arg(long, value_name = "NUMBER")]
-    generation: Option<u32>,
+    #[command(flatten)]
+    history: History,
     #[command(flatten)]
     master_key: MasterKeyArgs,
 }
@@ -75,7 +74,7 @@ pub(crate) fn run(args: &Recover, format: Format) -> Result<ExitCode, Failure> {
         return Ok(ExitCode::SUCCESS);
     }
     require_confirmation(args, &cluster)?;
-    let report = survivor.recover(args.generation.map(Generation)).map_err(failed)?;
+    let report = survivor.recover(args.history.generation(), args.history.data_nodes()).map_err(failed)?;
     print_report(&report, args.keep_node, &args.dir, format)
 }
 

@@ -9,7 +9,7 @@ use quarry_keys::master_key::MasterKeyArgs;
 use quarry_meta::{
     SHARDS_MAX,
     backup::{Backup, Manifest, Part},
-    recovery::{self, NewMeta, RecoveryError, RecoveryReport, RestorePlan},
+    recovery::{self, DataNodes, NewMeta, RecoveryError, RecoveryReport, RestorePlan},
 };
 use quarry_tools_common::{
     exit::{Code, Failure, Format},
@@ -71,9 +71,8 @@ pub(crate) struct Restore {
     /// The meta nodes of the restored cluster, in a plan file as for bootstrap.
     #[arg(long, value_name = "FILE")]
     plan: PathBuf,
-    /// The new generation, if the next one was already used. It must exceed every earlier generation of the cluster.
-    #[arg(long, value_name = "NUMBER")]
-    generation: Option<u32>,
+    #[command(flatten)]
+    history: History,
     /// Change the number of shards, overriding the plan's. Use the same number on every node.
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..=i64::from(SHARDS_MAX)))]
     shards: Option<u32>,
@@ -85,6 +84,28 @@ pub(crate) struct Restore {
     /// Use the master keys only to read the backup. Otherwise they also encrypt the folder.
     #[arg(long)]
     plain_folder: bool,
+}
+
+/// What the operator knows of the time since the state was saved.
+#[derive(Args, Debug)]
+pub(crate) struct History {
+    /// The new generation, by default the next one. The cluster raises it above any that a data node has joined.
+    #[arg(long, value_name = "NUMBER")]
+    generation: Option<u32>,
+    /// Serve without waiting for a data node, because all their folders are lost. Revocations that the restored state
+    /// lacks are then lost too, and --generation must exceed every earlier one.
+    #[arg(long, requires = "generation")]
+    data_nodes_lost: bool,
+}
+
+impl History {
+    pub(crate) fn generation(&self) -> Option<Generation> {
+        self.generation.map(Generation)
+    }
+
+    pub(crate) const fn data_nodes(&self) -> DataNodes {
+        if self.data_nodes_lost { DataNodes::AreLost } else { DataNodes::Return }
+    }
 }
 
 pub(crate) async fn run(command: SnapshotCommand, format: Format) -> Result<ExitCode, Failure> {
@@ -173,7 +194,8 @@ fn restore(args: &Restore, format: Format) -> Result<ExitCode, Failure> {
         root: plan.root,
         shards: args.shards.unwrap_or(plan.shards),
         metas: metas.collect(),
-        generation: args.generation.map(Generation),
+        generation: args.history.generation(),
+        data_nodes: args.history.data_nodes(),
         revocations,
     };
     let restore = if args.shards.is_some() { recovery::restore_resharded } else { recovery::restore };
