@@ -256,3 +256,18 @@ async fn a_node_that_has_not_reported_since_a_restore_is_retired_only_by_force()
     }
     cluster.raft_admin(&["node", "forget", "101", "--force"]).await.expect_success();
 }
+
+#[tokio::test]
+async fn the_only_node_that_has_returned_since_a_restore_is_forgotten_last() {
+    let mut cluster = Setup::default().start().await;
+    let backup = save(&cluster, "backup").await;
+    kill_all(&mut cluster).await;
+    let (meta, dir) = (Member::Meta(1), data_dir(&cluster, Member::Meta(1)));
+    fs::remove_dir_all(&dir).unwrap();
+    restore_folder(&cluster, meta, &dir, &[&backup]).await.expect_success();
+    [meta, Member::Data(101)].into_iter().for_each(|member| cluster.restart(member).unwrap());
+    cluster.wait_ready(TIMEOUT).await.unwrap();
+    let refusal = cluster.raft_admin(&["node", "forget", "101", "--force"]).await.expect_failure();
+    assert!(refusal.contains("first start or forget node-102"), "{refusal}");
+    cluster.raft_admin(&["node", "forget", "102", "--force"]).await.expect_success();
+}

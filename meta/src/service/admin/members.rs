@@ -476,6 +476,11 @@ pub(crate) async fn forget(
     if !forgotten {
         check_data_node(groups, node)?;
     }
+    // The cluster would hold all calls again, also the one that forgets the other node.
+    if let Some(other) = groups.directory.read(|directory| directory.awaited_without(node)) {
+        let why = format!("only {node} has returned since the restore: first start or forget {other}, or add a node");
+        return Err(Refusal::node_refused(Reason::LastCopies, node.0, why));
+    }
     let held = pages_on(groups, node);
     if !request.abandon_durable && may_hold_pages(groups, node) {
         check_orphans_seen(groups, node)?;

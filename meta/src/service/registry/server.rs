@@ -93,7 +93,7 @@ impl RegistryService {
         let node = region.node;
         let index = region.index;
         let bytes = request.length;
-        self.pass_generation(request.joined_generation, deadline).await?;
+        self.pass_generation(node, request.joined_generation, deadline).await?;
         // The list counts even if the node is refused below, and may itself revoke the node's key.
         self.roll_call.admit(&self.config, &self.groups, node, &request, deadline).await?;
         if request.is_plain && has_new_folder(&request) && self.is_encrypted_without(node) {
@@ -152,7 +152,11 @@ impl RegistryService {
         })
     }
 
-    async fn pass_generation(&self, joined: Option<u32>, deadline: Instant) -> Result<(), Refusal> {
+    async fn pass_generation(&self, node: NodeId, joined: Option<u32>, deadline: Instant) -> Result<(), Refusal> {
+        // A forgotten node may have joined this history, which then shows no registration.
+        if self.groups.directory.read(|directory| directory.is_retired(node)) {
+            return Ok(());
+        }
         let (restored, joined) = (Generation(self.host.generation()), Generation(joined.unwrap_or(0)));
         Box::pin(pass_generation(&self.groups, restored, joined, deadline)).await
     }
@@ -218,7 +222,7 @@ impl Registry for RegistryService {
                 caller.is_node(Role::DataNode, node, "Heartbeat")?;
                 // A node that has run through a repeated restore sees no reason to register again.
                 let held = request.get_ref().regions.iter().filter_map(|region| region.incarnation);
-                self.pass_generation(held.map(|incarnation| incarnation.generation).max(), deadline).await?;
+                self.pass_generation(node, held.map(|incarnation| incarnation.generation).max(), deadline).await?;
                 heartbeat(&self.groups, &self.liveness, request.into_inner())
             })
             .await

@@ -265,8 +265,19 @@ impl Directory {
         if !self.is_without_registration() {
             return BTreeSet::new();
         }
-        let may_return = |node: &NodeId| self.node(*node).is_some_and(|it| it.standing != Standing::Decommissioned);
-        self.data_nodes().filter(may_return).collect()
+        self.data_nodes().filter(|node| self.may_return(*node)).collect()
+    }
+
+    /// A data node that would be awaited again without `node`, which alone has registered since a restore.
+    #[must_use]
+    pub fn awaited_without(&self, node: NodeId) -> Option<NodeId> {
+        let is_alone = self.regions.iter().all(|(region, stored)| region.node == node || stored.boot_id == NOT_BOOTED);
+        let other = self.data_nodes().find(|other| *other != node && self.may_return(*other));
+        if is_alone && !self.is_without_registration() { other } else { None }
+    }
+
+    fn may_return(&self, node: NodeId) -> bool {
+        self.node(node).is_some_and(|it| it.standing != Standing::Decommissioned)
     }
 
     /// Blanks the read keys in this copy of the state, and the signatures, against which a guessed key could be tested.
