@@ -14,7 +14,7 @@ case ${1:-} in
     --small)
         "$root/tools/test-python" --packages
         PATH=$target/python/bin:$PATH
-        pip install --quiet --no-compile --no-deps --requirement "$tests/model/requirements.txt"
+        PYTHONPATH=${PYTHONPATH:+$PYTHONPATH:}$("$tests/model/packages")
         ;;
     *)
         "$root/tools/test-gpu" --install >&2
