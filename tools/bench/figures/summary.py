@@ -96,7 +96,7 @@ def _calls(figures: Figures) -> list[Comparison]:
         "looking up a prompt": _by_store(figures, "prefix/{}/lookup/4x256KiB"),
         "storing a long prompt": _by_store(figures, "prefix/{}/store/48x2MiB"),
         "storing a short prompt": _by_store(figures, "prefix/{}/store/4x256KiB"),
-        "one get of 4 KiB": {store: call_us(figures, store, "get", 4, 1) for store in CACHES},
+        "one get of 4 KiB, `fresh=False`": {store: call_us(figures, store, "get", 4, 1) for store in CACHES},
         "one put of 4 KiB": {store: call_us(figures, store, "put", 4, 1) for store in CACHES},
     }
     return [it for label, values in times.items() for it in compare(label, MICROS_AS_MS, values)]
