@@ -3,8 +3,11 @@
 import os
 import shutil
 import signal
+import subprocess
+import sys
 import time
 from contextlib import suppress
+from importlib.metadata import entry_points
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +15,7 @@ import fsspec
 import pytest
 import torch
 
+import limited
 import quarry_store
 from quarry_store import Client, LocalCluster
 from ranks import Group
@@ -40,6 +44,44 @@ def test_ckpt_path_last_resumes_from_the_last_checkpoint(
         return trainer.global_step
 
     assert [fit(4), fit(2)] == [4, 4]
+
+
+def test_every_trainer_loads_the_adapter_and_gets_no_callback() -> None:
+    for package in "lightning.pytorch", "pytorch_lightning":
+        assert entry_points(group=f"{package}.callbacks_factory")["quarry"].load()() == []
+
+
+_ROOT_ONLY = """
+import multiprocessing, sys
+import lightning
+from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.demos.boring_classes import BoringModel
+
+if __name__ == "__main__":
+    saver = ModelCheckpoint(filename="last", every_n_train_steps=2, enable_version_counter=False)
+    root, how, steps = sys.argv[1:]
+    options = {"max_steps": int(steps), "logger": False, "accelerator": "cpu"}
+    fit = lightning.Trainer(default_root_dir=root, callbacks=[saver], **options).fit
+    job = multiprocessing.get_context("spawn").Process(target=fit, args=[BoringModel()], kwargs={"ckpt_path": "last"})
+    # The strategy ddp_spawn also sends a pickled trainer to a new process.
+    job.run() if how == "direct" else (job.start(), job.join(), sys.exit(job.exitcode))
+"""
+
+
+@long_form
+@pytest.mark.parametrize("how", ["direct", "spawned"])
+def test_ckpt_path_last_resumes_in_a_program_that_names_only_a_root(
+    how: str, cluster: LocalCluster, client: Client, tmp_path: Path
+) -> None:
+    """Each job is a new process, which has opened no URL before Lightning's search."""
+    objects = client.create_objects(limited.fresh_name(), overwrite=True)
+    (script := tmp_path / "train.py").write_text(_ROOT_ONLY)
+    environment = os.environ | {"QUARRY_CLUSTER": str(cluster.file)}
+    for steps in "4", "2":
+        command = [sys.executable, script, f"quarry://{objects.name}/demo", how, steps]
+        subprocess.run(command, env=environment, cwd=tmp_path, check=True, timeout=200)
+    with objects.open("demo/checkpoints/last.ckpt") as file:
+        assert torch.load(file)["global_step"] == 4
 
 
 def train(cluster: Path, steps: int, resumes: bool) -> tuple[int, Any]:
