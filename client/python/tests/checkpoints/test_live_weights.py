@@ -173,6 +173,14 @@ def test_a_publish_beyond_the_quota_leaves_nothing_behind(client: Client, policy
     eventually(lambda: policy.publish(state(2), step=2) and stored_steps(client, models) == [2, 2])
 
 
+def test_a_publish_that_lacks_memory_within_its_quota_is_not_told_to_raise_the_quota() -> None:
+    with quarry_store.up(memory=32 * MIB) as small, small.connect(timeout=60) as client:
+        models = client.create_namespace(limited.fresh_name(), memory=True, quota_bytes=1024 * MIB).name
+        with pytest.raises(NoSpaceError, match="memory of data nodes") as caught:
+            client.weights(models, "policy").publish({"w": torch.zeros(4096, 4096)}, step=1)
+    assert "quota" not in str(caught.value)
+
+
 def test_a_restarted_trainer_fences_the_old_one_and_goes_back_only_if_it_asks(
     cluster: LocalCluster, client: Client, policy: Weights, models: str
 ) -> None:
