@@ -109,7 +109,7 @@ def test_the_interpreter_exits_while_threads_are_in_calls(cluster: LocalCluster,
     assert run_python(script, cluster.file, namespace.name) == "True\n"
 
 
-def test_a_local_cluster_ends_with_its_process_and_reopens_with_its_durable_values(tmp_path: Path) -> None:
+def test_a_local_cluster_ends_with_its_process_and_reopens_with_its_values_and_more_memory(tmp_path: Path) -> None:
     script = """
         import os, sys
         import quarry_store as qs
@@ -122,8 +122,10 @@ def test_a_local_cluster_ends_with_its_process_and_reopens_with_its_durable_valu
     folder = tmp_path / "my cluster é"
     pids = run_python(script, folder).split()
     eventually(lambda: not any(Path("/proc", pid).exists() for pid in pids))
-    with qs.up(folder) as cluster, cluster.connect() as client:
+    with qs.up(folder, memory="1GiB") as cluster, cluster.connect() as client:
         assert client.namespace("saved").get("key") == b"kept"
+        # The default memory takes values of up to 16 MiB.
+        client.create_namespace("cache").put("large", bytes(20 << 20))
 
 
 def test_a_panic_in_the_cluster_of_a_script_fails_its_test(capfd: pytest.CaptureFixture[str]) -> None:

@@ -102,9 +102,9 @@ class Own:
 
 
 @contextmanager
-def own_gateway(cluster: LocalCluster, *flags: object) -> Iterator[Own]:
+def own_gateway(cluster: LocalCluster, *flags: object, timeout: int = TIMEOUT) -> Iterator[Own]:
     assert cluster.gateway
-    command = [find_command(), "gateway", "--output=json", f"--cluster={cluster.file}", f"--timeout={TIMEOUT}s"]
+    command = [find_command(), "gateway", "--output=json", f"--cluster={cluster.file}", f"--timeout={timeout}s"]
     command += ["--listen=127.0.0.1:0", "--admin-listen=127.0.0.1:0", f"--keys={keys_file(cluster)}", *map(str, flags)]
     with TemporaryFile("a+b") as log, subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log) as process:
         try:

@@ -2,10 +2,12 @@
 
 import os
 from contextlib import closing
+from pathlib import Path
 
 import pytest
 
 import quarry_store as qs
+from gateway.s3_rig import call, own_gateway
 from losses.actions import (
     Clear,
     Copy,
@@ -25,7 +27,7 @@ from losses.actions import (
 from losses.draws import History, draw
 from losses.driver import play
 from losses.regressions import REGRESSIONS
-from losses.world import TIMEOUT, CommandError, Site, Space, World
+from losses.world import TIMEOUT, TIMEOUT_IN_OUTAGE, CommandError, Site, Space, World
 
 _SEEDS = [int(os.environ["QUARRY_SEED"])] if os.environ.get("QUARRY_SEED") else [1, 13, 237, 348]
 
@@ -55,6 +57,18 @@ def test_deletes_during_an_outage_claim_nothing_about_the_origin(site: Site) -> 
 
         with pytest.raises(CommandError, match=r"exit code 3: .*has no checkpoint"):
             world.quarry("checkpoint", "prune", world.url("a/run"), keep=1)
+
+
+def test_an_exclusive_put_fails_during_an_outage(site: Site) -> None:
+    with closing(World(site, Space("x", overwrite=True), Space())) as world:
+        objects = world.objects("a")
+        Path(world.home("a/claim")).write_bytes(b"first")
+        with own_gateway(site, timeout=TIMEOUT_IN_OUTAGE) as own, world.outage(TIMEOUT):
+            reply = call(own.gateway, "PUT", f"/{objects.name}/claim", {"if-none-match": "*"}, b"second")
+            assert reply.code == "ServiceUnavailable"
+            with pytest.raises(qs.UnavailableError, match="origin"), world.fs.open(world.url("a/claim"), "xb") as file:
+                file.write(b"second")
+        assert objects.get("claim") == b"first"
 
 
 def test_every_front_end_does_ordinary_work_without_a_warning(site: Site) -> None:

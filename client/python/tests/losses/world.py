@@ -78,7 +78,7 @@ class Site:
     """The connections of one process to a local cluster."""
 
     def __init__(self, file: Path, origins: Path, gateway: qs.LocalGateway, scratch: Path) -> None:
-        self.file, self.origins, self.scratch = file, origins, scratch
+        self.file, self.origins, self.gateway, self.scratch = file, origins, gateway, scratch
         self.client = qs.connect(file, timeout=TIMEOUT)
         self.s3 = connect(gateway)
         self.command = find_command()
