@@ -261,7 +261,8 @@ class TestReleasedChart:
         make_keys, apply_secrets, install = GUIDE.commands("Start a cluster").splitlines()
         sh(f"{os.environ['TEST_RELEASED_BINARIES']}/{make_keys}\n{apply_secrets}")
         create_shared_claim("origin")
-        values = f"datanode.memory={NODE_MIB}MiB,datanode.minReadySeconds=1,origin.folderClaim=origin"
+        origin = "origin.folderClaim=origin,origin.folderGroup=7400"
+        values = f"datanode.memory={NODE_MIB}MiB,datanode.minReadySeconds=1,{origin}"
         sh(install.replace("trial=true", values))
         admin = Admin("cluster")
         admin.wait_until_whole()
