@@ -7,7 +7,7 @@
 //! A backup knows nothing of later restores, so a restored directory learns from the data nodes which generations are
 //! used up (*No number twice*).
 
-use super::revoked::{load_file, save};
+use super::small_file::{load_file, save};
 use quarry_wire::ids::Generation;
 use std::path::{Path, PathBuf};
 use tokio::sync::watch;

@@ -9,4 +9,5 @@ pub(crate) mod meta_client;
 pub(crate) mod names;
 pub(crate) mod registration;
 pub(crate) mod revoked;
+mod small_file;
 pub(crate) mod view;

@@ -12,22 +12,22 @@
 //! `revocations` has the newest list, which the node offers to the directory when it registers. It needs the root's
 //! signature for that: otherwise one data node could lock out everyone.
 
-use crate::{cluster::view::NodeView, folder::disk};
+use super::{
+    small_file::{load_file, save},
+    view::NodeView,
+};
 use quarry_trust::Trust;
 use quarry_wire::{ids::CertificateSerial, signed::Signed};
 use std::{
     path::{Path, PathBuf},
     sync::Arc,
-    time::Duration,
 };
-use tokio::{task::spawn_blocking, time::sleep};
 
 const SERIALS_FILE: &str = "revoked";
 const LIST_FILE: &str = "revocations";
 /// The magics, each with version 1.
 const SERIALS_HEAD: &[u8; 8] = b"QRYR\x01\0\0\0";
 const LIST_HEAD: &[u8; 8] = b"QRYL\x01\0\0\0";
-const RETRY: Duration = Duration::from_secs(5);
 
 /// Makes `trust` and `view` refuse what the files list. Blocks.
 pub(crate) fn load(data_dir: &Path, trust: &Trust, view: &NodeView) {
@@ -35,17 +35,6 @@ pub(crate) fn load(data_dir: &Path, trust: &Trust, view: &NodeView) {
     load_file(&data_dir.join(LIST_FILE), |bytes| {
         view.resume_revocations(&Signed::decode(bytes.strip_prefix(LIST_HEAD)?).ok()?).ok()
     });
-}
-
-/// `apply` returns `None` for damage. An unusable file does not stop the node, because the meta nodes bring its
-/// contents again.
-pub(super) fn load_file(path: &Path, apply: impl FnOnce(&[u8]) -> Option<()>) {
-    let problem = match disk::read(path).map(|file| file.map(|bytes| apply(&bytes))) {
-        Ok(None | Some(Some(()))) => return,
-        Ok(Some(None)) => format!("the file {} is damaged", path.display()),
-        Err(error) => error.to_string(),
-    };
-    tracing::warn!(problem, "ignoring a file whose contents the meta nodes bring again");
 }
 
 /// Rewrites each file whenever its contents change, until cancelled.
@@ -58,20 +47,6 @@ pub(crate) async fn keep_saved(data_dir: PathBuf, trust: Trust, view: Arc<NodeVi
                 save(&data_dir.join(LIST_FILE), &[LIST_HEAD.as_slice(), &list].concat()).await;
             }
         }
-    }
-}
-
-/// Retries until the file is written.
-pub(super) async fn save(path: &Path, bytes: &[u8]) {
-    loop {
-        let (target, bytes) = (path.to_owned(), bytes.to_vec());
-        let error = match spawn_blocking(move || disk::replace(&target, &bytes)).await {
-            Ok(Ok(())) => return,
-            Ok(Err(error)) => error.to_string(),
-            Err(error) => error.to_string(),
-        };
-        tracing::warn!(error, file = %path.display(), "a file is not saved yet");
-        sleep(RETRY).await;
     }
 }
 
