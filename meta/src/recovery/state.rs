@@ -34,9 +34,9 @@ pub struct NewMeta {
 /// Whether the cluster can learn from its data nodes what has happened since its state was saved.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DataNodes {
-    /// It serves nobody until one of them has brought the newest revocations, and the last generation.
+    /// The meta nodes hold all calls until a data node has registered with the newest revocations and its last generation.
     Return,
-    /// It serves at once, so the operator must supply both.
+    /// The meta nodes serve at once, so the operator must supply both.
     AreLost,
 }
 

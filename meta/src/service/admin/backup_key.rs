@@ -48,14 +48,16 @@ async fn encrypted_peer(config: &MetaConfig, groups: &Groups, deadline: Instant)
         directory.metas().filter(|meta| meta.id != config.node).map(|meta| (meta.id, meta.address.clone())).collect()
     });
     let deadline = peer_deadline(deadline);
-    let calls = peers.iter().map(|(node, address)| timeout_at(deadline, if_encrypted(config, *node, address)));
-    join_all(calls).await.into_iter().find_map(|reply| reply.ok().flatten())
+    let calls = peers.iter().map(|(node, address)| is_encrypted(config, *node, address, deadline));
+    let replies = join_all(calls).await;
+    peers.iter().zip(replies).find(|(_, reply)| *reply == Some(true)).map(|((node, _), _)| *node)
 }
 
-/// Returns `node` if it reports a master key.
-pub(super) async fn if_encrypted(config: &MetaConfig, node: NodeId, address: &str) -> Option<NodeId> {
+/// Whether `node` reports a master key; `None` if it does not answer.
+pub(super) async fn is_encrypted(config: &MetaConfig, node: NodeId, address: &str, deadline: Instant) -> Option<bool> {
     let dialer = Dialer::new(&config.trust, Expect::meta(node), address).ok()?;
-    let channel = dialer.connect().await.ok()?;
-    let status = rpc::encryption_status(&v1::EncryptionStatusRequest {}).send(channel, None).await.ok()?;
-    (!status.master_key.is_empty()).then_some(node)
+    let channel = timeout_at(deadline, dialer.connect()).await.ok()?.ok()?;
+    let request = v1::EncryptionStatusRequest {};
+    let status = timeout_at(deadline, rpc::encryption_status(&request).send(channel, None)).await.ok()?.ok()?;
+    Some(!status.master_key.is_empty())
 }

@@ -3,7 +3,7 @@
 //! A change is refused if the node is unreachable, has foreign Raft data or lags, or if the new voters would have no
 //! responsive quorum. [`crate::members::change`] executes accepted changes.
 
-use super::backup_key::if_encrypted;
+use super::backup_key::is_encrypted;
 use crate::{
     calls::refusals::{RETRY, not_bootstrapped, not_ready, unexpected_outcome},
     config::MetaConfig,
@@ -162,10 +162,10 @@ async fn admit_joining(
         return Err(Refusal::node_refused(Reason::NotBlank, node.0, why));
     }
     if held.is_none() && config.master_keys.is_some() {
-        match timeout_at(peer_deadline(deadline), if_encrypted(config, node, address)).await {
-            Ok(Some(_)) => {}
-            Ok(None) => return Err(plain_node(node)),
-            Err(_) => return Err(Refusal::node_refused(Reason::Silent, node.0, format!("{node} does not respond"))),
+        match is_encrypted(config, node, address, peer_deadline(deadline)).await {
+            Some(true) => {}
+            Some(false) => return Err(plain_node(node)),
+            None => return Err(Refusal::node_refused(Reason::Silent, node.0, format!("{node} does not respond"))),
         }
     }
     let certificate = if certificate.is_empty() { &status.certificate } else { certificate };
