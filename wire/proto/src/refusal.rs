@@ -229,7 +229,7 @@ impl fmt::Display for Kind {
                 let needed = it.needed;
                 let found = it.found;
                 let silent = it.silent;
-                write!(f, "{needed} data nodes with capacity are needed, {found} answer and {silent} do not")?;
+                write!(f, "{needed} data nodes with capacity are needed (answering: {found}, silent: {silent})")?;
                 if !it.drained.is_empty() {
                     let drained: Vec<String> =
                         it.drained.iter().map(|node| quarry_wire::ids::NodeId(*node).to_string()).collect();
