@@ -60,6 +60,16 @@ pub trait Origin: fmt::Debug + Send + Sync {
     /// Deletes the object if it still has this ETag. Sends the request once, like [`Origin::commit`].
     /// An origin with versioning keeps the object as an earlier version.
     fn delete<'a>(&'a self, key: &'a ObjectKey, etag: &'a str, not_after: OriginTime) -> BoxFuture<'a, Change>;
+
+    /// Reads a small file of Quarry's own; `None` if it is missing. Its `name` is below `.quarry/`, which no key can
+    /// name and no listing shows.
+    fn read_hidden<'a>(&'a self, name: &'a str) -> Reply<'a, Option<Bytes>>;
+
+    /// Creates or replaces such a file, as a whole.
+    fn write_hidden<'a>(&'a self, name: &'a str, bytes: Bytes) -> Reply<'a, ()>;
+
+    /// Removes such a file if it exists.
+    fn remove_hidden<'a>(&'a self, name: &'a str) -> Reply<'a, ()>;
 }
 
 /// Milliseconds since 1970 by the origin's clock.
@@ -86,6 +96,8 @@ pub struct Stored {
     pub content_type: String,
     /// The version and checksum in its metadata, if Quarry uploaded it.
     pub uploaded_as: Option<(Version, Checksum)>,
+    /// Whether another program has written it anew since that upload. Equal checksums do not prove equal bytes.
+    pub is_rewritten: bool,
     /// The [`Upload::md5`] in its metadata, unless the origin shows that the bytes have changed since.
     pub md5: Option<[u8; 16]>,
     /// The user's pairs, as far as Quarry can pass them on.
@@ -226,6 +238,8 @@ pub enum FailureKind {
     Changed,
     /// The origin has lost staged parts or the upload's ID.
     PartsMissing,
+    /// The object's bytes do not match the checksums of their upload.
+    Damaged,
     /// Any other refusal that a retry will not change.
     Refused,
 }

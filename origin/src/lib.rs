@@ -11,12 +11,14 @@ mod cloud;
 mod common;
 mod folder;
 mod names;
+mod page_checksums;
 mod s3;
 mod settings;
 
 pub use api::*;
 pub use check::{Step, check, has_objects};
 pub use folder::identity::{Expected, FolderReport};
+pub use page_checksums::PageChecksums;
 pub use settings::Settings;
 
 use quarry_wire::object::{OriginKind, OriginUrl};

@@ -697,7 +697,7 @@ async fn mutated_origin_requests_neither_replace_nor_delete_an_object() {
     let mark = Some(v1::MissMark { shard: SHARD, deletes: Some(v1::Ordinal { generation: 1, number: 1 }), tag: 1 });
     let request = v1::StatOriginRequest { namespace, key: key.clone(), mark, fresh: false };
     send_with_mutants(node, "/quarry.v1.Origins/StatOrigin", &request, seed).await;
-    let read = v1::ReadOriginRequest { namespace, key: key.clone(), etag, length: stat.length, page: 0, options: None };
+    let read = v1::ReadOriginRequest { namespace, key: key.clone(), etag, length: stat.length, ..Default::default() };
     send_mutants(node, "/quarry.v1.Origins/ReadOrigin", &read, seed).await;
     let part: v1::OriginPagePart = expect_reply(node, "/quarry.v1.Origins/ReadOrigin", &read).await;
     assert_eq!(part.chunk, "object", "a mutant has left other bytes in the cache");
@@ -730,9 +730,14 @@ async fn mutated_origin_requests_neither_replace_nor_delete_an_object() {
     let pages =
         vec![v1::stage_part_request::Source { holders: vec![v1::HeldPage { node: NODE.0, page }], slice: None }];
     let (target, not_after_ms) = (Some(target), u64::MAX / 2);
-    let stage = v1::StagePartRequest { target: target.clone(), number: 0, pages, urgent: true };
+    let stage = v1::StagePartRequest { target: target.clone(), number: 0, pages, urgent: true, receipt: String::new() };
     send_with_mutants(node, "/quarry.v1.Origins/StagePart", &stage, seed).await;
-    let commit = v1::CommitUploadRequest { target: target.clone(), receipts: vec!["0".to_owned()], not_after_ms };
+    let commit = v1::CommitUploadRequest {
+        target: target.clone(),
+        receipts: vec!["0".to_owned()],
+        not_after_ms,
+        page_crcs: Vec::new(),
+    };
     send_with_mutants(node, "/quarry.v1.Origins/CommitUpload", &commit, seed).await;
     let put = v1::PutOriginRequest {
         commit: Some(commit),
@@ -743,7 +748,7 @@ async fn mutated_origin_requests_neither_replace_nor_delete_an_object() {
     let find = v1::FindAbsentRequest { namespace, keys: vec![key.clone(), "absent".into()] };
     send_with_mutants(node, "/quarry.v1.Origins/FindAbsent", &find, seed).await;
     send_with_mutants(node, "/quarry.v1.Origins/AbortUpload", &v1::AbortUploadRequest { target }, seed).await;
-    let delete = v1::DeleteOriginRequest { namespace, key, etag: "other".to_owned(), not_after_ms };
+    let delete = v1::DeleteOriginRequest { namespace, key, etag: "other".to_owned(), not_after_ms, version: None };
     send_with_mutants(node, "/quarry.v1.Origins/DeleteOrigin", &delete, seed).await;
 
     assert_object_is_unchanged(&fixture, &objects, stat).await;

@@ -141,7 +141,7 @@ impl Scene {
         let stat = v1::StatOriginRequest { namespace, key: key.clone(), mark, fresh: true };
         let v1::OriginObject { etag, length, .. } =
             listener.call::<v1::LookReply>("StatOrigin", stat).await.object.unwrap();
-        let read = v1::ReadOriginRequest { namespace, key, etag, length, page: 0, options };
+        let read = v1::ReadOriginRequest { namespace, key, etag, length, options, ..Default::default() };
         let found = listener.call("ReadOrigin", read).await;
 
         let record = listener.call("RegionRecord", v1::RegionRecordRequest { region: 0 }).await;

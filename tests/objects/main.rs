@@ -4,6 +4,7 @@
 mod batches;
 mod clocks;
 mod crashes;
+mod damage;
 mod deletes;
 mod digests;
 mod encryption;

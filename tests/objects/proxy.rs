@@ -130,6 +130,11 @@ impl Proxy {
         self.address
     }
 
+    /// The paths that have had a request of this kind.
+    pub(crate) fn paths(&self, step: Step) -> BTreeSet<String> {
+        self.rules.lock().unwrap().seen.iter().filter(|seen| seen.0 == step).map(|seen| seen.1.clone()).collect()
+    }
+
     pub(crate) fn set_down(&self, container: &str, is_down: bool) {
         let down = &mut self.rules.lock().unwrap().down;
         if is_down {

@@ -183,6 +183,18 @@ impl Store {
         self.cloud().proxy.count(step, &format!("/{}/{key}", self.container))
     }
 
+    /// The names with this `prefix` that have had a request of this kind.
+    pub(crate) fn names(&self, step: Step, prefix: &str) -> Vec<String> {
+        let (container, paths) = (format!("/{}/", self.container), self.cloud().proxy.paths(step));
+        let names = paths.iter().filter_map(|path| Some(path.split_once(&container)?.1));
+        names.filter(|name| name.starts_with(prefix)).map(str::to_owned).collect()
+    }
+
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
+        let Place::Folder(folder) = &self.place else { panic!("a cloud has no files") };
+        folder.join(name)
+    }
+
     fn cloud(&self) -> &Arc<Cloud> {
         let Place::Cloud(cloud) = &self.place else { panic!("a folder has no emulator") };
         cloud

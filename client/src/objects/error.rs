@@ -357,7 +357,9 @@ impl OriginFailure {
             Kind::Unavailable => OriginFailureKind::Unavailable,
             Kind::Denied => OriginFailureKind::Denied,
             Kind::NoContainer => OriginFailureKind::NoContainer,
-            Kind::Unspecified | Kind::Changed | Kind::PartsMissing | Kind::Refused => OriginFailureKind::Refused,
+            Kind::Unspecified | Kind::Changed | Kind::PartsMissing | Kind::Damaged | Kind::Refused => {
+                OriginFailureKind::Refused
+            }
         };
         Self { kind, why: message.why }
     }

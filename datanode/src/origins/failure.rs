@@ -49,6 +49,7 @@ pub(crate) fn message(error: OriginError) -> v1::OriginFailure {
         FailureKind::NoContainer => Kind::NoContainer,
         FailureKind::Changed => Kind::Changed,
         FailureKind::PartsMissing => Kind::PartsMissing,
+        FailureKind::Damaged => Kind::Damaged,
         FailureKind::Refused => Kind::Refused,
     };
     v1::OriginFailure { kind: kind.into(), why: error.why }

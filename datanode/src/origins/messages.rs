@@ -68,13 +68,23 @@ pub(crate) fn mark(mark: Option<v1::MissMark>) -> Result<MissMark, Refusal> {
 
 pub(crate) fn head_reply(head: HeadReply) -> v1::LookReply {
     let mut reply = v1::LookReply { origin_ms: head.at.0, ..Default::default() };
-    if let Some(Stored { etag, length, content_type, uploaded_as, md5, metadata, modified }) = head.object {
+    if let Some(Stored { etag, length, content_type, uploaded_as, is_rewritten, md5, metadata, modified }) = head.object
+    {
         let (version, checksum) = uploaded_as.map_or((None, 0), |(version, sum)| (Some(version.into()), sum.0));
         let metadata = metadata.into();
         let modified_ms = modified.map_or(0, |time| time.0);
         let md5 = md5.map(Bytes::from_owner).unwrap_or_default();
-        reply.object =
-            Some(v1::OriginObject { etag, length, content_type, version, checksum, metadata, modified_ms, md5 });
+        reply.object = Some(v1::OriginObject {
+            etag,
+            length,
+            content_type,
+            version,
+            checksum,
+            metadata,
+            modified_ms,
+            md5,
+            is_rewritten,
+        });
     }
     reply
 }

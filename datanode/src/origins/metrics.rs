@@ -17,8 +17,8 @@ pub(crate) fn describe() {
     describe_counter!(
         REQUESTS,
         Unit::Count,
-        "Requests to origins, by operation (look, read, list, check, begin, stage, commit, put, abort, delete) and \
-         result (ok, changed, unavailable, denied, failed)."
+        "Requests to origins, by operation (look, read, list, check, begin, stage, commit, put, abort, delete, \
+         checksums) and result (ok, changed, unavailable, denied, failed)."
     );
     describe_counter!(UPLOADED, Unit::Bytes, "Bytes of the parts and small objects that this node uploaded.");
     describe_counter!(READ, Unit::Bytes, "Bytes that this node read from origins.");
@@ -58,6 +58,8 @@ pub(crate) enum Operation {
     Put,
     Abort,
     Delete,
+    /// A read, write or removal of page checksums.
+    Checksums,
 }
 
 #[derive(Clone, Copy)]
@@ -81,13 +83,16 @@ pub(crate) fn requested(operation: Operation, error: Option<&OriginError>) {
         Operation::Put => "put",
         Operation::Abort => "abort",
         Operation::Delete => "delete",
+        Operation::Checksums => "checksums",
     };
     let result = match error.map(|error| error.kind) {
         None => "ok",
         Some(FailureKind::Changed) => "changed",
         Some(FailureKind::Unavailable) => "unavailable",
         Some(FailureKind::Denied) => "denied",
-        Some(FailureKind::NoContainer | FailureKind::PartsMissing | FailureKind::Refused) => "failed",
+        Some(FailureKind::NoContainer | FailureKind::PartsMissing | FailureKind::Damaged | FailureKind::Refused) => {
+            "failed"
+        }
     };
     if let Some(error) = error {
         tracing::debug!(operation, %error, "origin request failed");

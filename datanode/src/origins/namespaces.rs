@@ -17,7 +17,7 @@ use quarry_origin::{Origin, OriginError, Settings};
 use quarry_proto::{refusal::Refusal, rpc, v1};
 use quarry_wire::{
     ids::{Generation, NamespaceId},
-    object::{ObjectPolicy, OriginKind, OriginUrl},
+    object::{ObjectPolicy, OriginKind, OriginUrl, UploadMode},
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -88,6 +88,11 @@ impl Namespace {
             writable_at: Mutex::default(),
             write_check: Flights::default(),
         })
+    }
+
+    /// Whether puts are uploaded unless they say otherwise. If not, the origin may be another cluster's.
+    pub(crate) fn uploads(&self) -> bool {
+        self.policy.upload != UploadMode::Never
     }
 
     /// Waits until a reader's head or list request may be sent.

@@ -1,6 +1,7 @@
 //! The calls that map to one request to an origin. None retries or caches the origin's reply.
 
 use super::{
+    checksums,
     failure::{self, OriginCallError, send, timed_out, unavailable},
     messages,
     metrics::{self, Operation},
@@ -8,7 +9,7 @@ use super::{
 };
 use crate::calls::scope::in_current_call;
 use futures::future::BoxFuture;
-use quarry_origin::{Change, ListRequest, Origin, OriginTime, Step};
+use quarry_origin::{Change, ListRequest, Origin, OriginTime, PageChecksums, Step};
 use quarry_proto::{objects, refusal::Refusal, v1};
 use quarry_wire::{ids::NamespaceId, units::millis};
 use std::{sync::Arc, time::Duration};
@@ -120,7 +121,8 @@ pub(crate) async fn begin(
     }
     messages::check_token("upload_id", &upload.id)?;
     let staged = send(Operation::Begin, deadline, origin.staged(&upload)).await?;
-    let staged = staged.into_iter().map(|(number, receipt)| v1::StagedPart { number, receipt }).collect();
+    let staged =
+        staged.into_iter().map(|(number, receipt)| v1::StagedPart { number, receipt, page_crcs: Vec::new() }).collect();
     Ok(v1::BeginUploadReply { failure: None, upload_id: upload.id, staged })
 }
 
@@ -140,6 +142,7 @@ pub(crate) async fn commit(
     request: v1::CommitUploadRequest,
     deadline: Instant,
 ) -> Result<Change, Refusal> {
+    let replaced = request.target.as_ref().and_then(|target| target.replaced_version.clone());
     let (namespace, upload) = messages::upload(request.target)?;
     if request.receipts.len() != upload.layout.parts() as usize {
         return Err(Refusal::malformed("receipts", upload.layout.parts(), request.receipts.len()));
@@ -148,8 +151,17 @@ pub(crate) async fn commit(
         Ok(origin) => origin,
         Err(failure) => return Ok(not_sent(failure)),
     };
+    if !request.page_crcs.is_empty() {
+        let pages = PageChecksums::new(upload.layout, upload.checksum, request.page_crcs);
+        let pages = pages.ok_or_else(|| Refusal::malformed("page_crcs", "those of the object", "others"))?;
+        if let Err(error) = checksums::store(&*origin, &upload, &pages, deadline).await {
+            return Ok(Change::Failed(error));
+        }
+    }
     let commit = origin.commit(&upload, &request.receipts, OriginTime(request.not_after_ms));
-    Ok(change(Operation::Commit, deadline, commit).await)
+    let change = change(Operation::Commit, deadline, commit).await;
+    checksums::remove_after(&change, &*origin, &upload.key, replaced, deadline).await;
+    Ok(change)
 }
 
 pub(crate) async fn delete(
@@ -163,7 +175,10 @@ pub(crate) async fn delete(
         Ok(origin) => origin,
         Err(failure) => return Ok(not_sent(failure)),
     };
-    Ok(change(Operation::Delete, deadline, origin.delete(&key, &request.etag, OriginTime(request.not_after_ms))).await)
+    let delete = origin.delete(&key, &request.etag, OriginTime(request.not_after_ms));
+    let change = change(Operation::Delete, deadline, delete).await;
+    checksums::remove_after(&change, &*origin, &key, request.version, deadline).await;
+    Ok(change)
 }
 
 async fn origin_of(

@@ -102,7 +102,7 @@ impl Object {
             v1::stage_part_request::Source { holders: holders.iter().map(held).collect(), slice: None }
         };
         let pages = Layout::new(self.target.length).unwrap().part(number).map(source).collect();
-        v1::StagePartRequest { target: Some(self.target.clone()), number, pages, urgent: false }
+        v1::StagePartRequest { target: Some(self.target.clone()), number, pages, ..Default::default() }
     }
 }
 
@@ -218,6 +218,7 @@ impl Node {
             target: Some(object.target.clone()),
             receipts: parts.iter().map(receipt).collect(),
             not_after_ms: self.look("any").await.unwrap().origin_ms + 600_000,
+            page_crcs: Vec::new(),
         };
         self.client().commit_upload(call(request)).await.unwrap().into_inner().outcome()
     }
@@ -237,8 +238,14 @@ impl Node {
 
     pub(crate) async fn read(&self, key: &str, object: &v1::OriginObject, page: u32) -> Result<Vec<u8>, Kind> {
         let (key, etag) = (Bytes::from(key.to_owned()), object.etag.clone());
-        let request =
-            v1::ReadOriginRequest { namespace: NAMESPACE.0, key, etag, length: object.length, page, options: None };
+        let request = v1::ReadOriginRequest {
+            namespace: NAMESPACE.0,
+            key,
+            etag,
+            length: object.length,
+            page,
+            ..Default::default()
+        };
         let parts = self.client().read_origin(call(request)).await.unwrap().into_inner();
         let parts: Vec<_> = parts.try_collect().await.unwrap();
         if let Some(failure) = &parts[0].failure {

@@ -57,6 +57,7 @@ async fn an_upload_streams_own_and_foreign_pages_and_is_committed_once_and_delet
         key: object.target.key,
         etag: found.etag,
         not_after_ms: look.origin_ms + 600_000,
+        version: None,
     };
     for outcome in [Change::Done, Change::ConditionFailed] {
         assert_eq!(a.client().delete_origin(call(delete.clone())).await.unwrap().into_inner().outcome(), outcome);

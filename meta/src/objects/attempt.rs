@@ -14,7 +14,7 @@ use super::{
     error::{Cause, OriginError, RETRY},
     io::{AttemptIo, ChangeResult},
     queue::{Outcome, Start},
-    staging::{Receipts, receipt},
+    staging::{Receipts, checked},
 };
 use crate::metrics;
 use quarry_meta_state::shard::objects::{
@@ -24,7 +24,7 @@ use quarry_meta_state::shard::objects::{
 use quarry_proto::v1::{self, origin_failure::Kind};
 use quarry_wire::{
     ids::{NodeId, ShardId},
-    object::{DigestKind, UploadState},
+    object::{DigestKind, PAGE_PAYLOAD_BYTES, UploadState},
 };
 use std::sync::Arc;
 
@@ -61,7 +61,7 @@ enum Phase {
     Uploaded,
     Staged {
         target: Box<v1::UploadTarget>,
-        receipts: Vec<String>,
+        parts: Vec<v1::StagedPart>,
     },
     /// The upload has ended. It failed in this way unless the HEAD finds the object.
     Tried(OriginError),
@@ -86,9 +86,16 @@ struct Head {
 }
 
 impl Head {
-    /// The condition of the commit after [`NextStep::Upload`]: the ETag of an earlier version, or empty.
-    fn replaces(&self) -> String {
-        self.seen.object.as_ref().map(|found| found.etag.clone()).unwrap_or_default()
+    /// Adds the condition of the commit after [`NextStep::Upload`]: the ETag of an earlier version, if there is one.
+    fn replacing(&self, target: v1::UploadTarget) -> v1::UploadTarget {
+        let replaces = self.seen.object.as_ref().map(|found| found.etag.clone()).unwrap_or_default();
+        v1::UploadTarget { replaces, replaced_version: self.checksummed_version(), ..target }
+    }
+
+    /// The version of the object that was found, if it may have page checksums.
+    fn checksummed_version(&self) -> Option<v1::Version> {
+        let found = self.seen.object.as_ref().filter(|found| found.length > PAGE_PAYLOAD_BYTES)?;
+        found.uploaded_as.map(|(version, _)| version.into())
     }
 }
 
@@ -127,7 +134,7 @@ impl<I: AttemptIo> Attempt<'_, I> {
                 },
                 (NextStep::Upload, Phase::NeedsParts) => self.stage(&head, EarlierParts::Discard).await?,
                 (_, Phase::Uploaded) => unreachable!("the loop has ended"),
-                (NextStep::Upload, Phase::Staged { target, receipts }) => self.commit(&head, *target, receipts).await?,
+                (NextStep::Upload, Phase::Staged { target, parts }) => self.commit(&head, *target, parts).await?,
                 (NextStep::Upload, Phase::Tried(failure)) if may_restart && lacks_parts(&failure) => {
                     may_restart = false;
                     self.stage(&head, EarlierParts::Discard).await?
@@ -178,7 +185,7 @@ impl<I: AttemptIo> Attempt<'_, I> {
         };
         let is_new = resumed.is_none();
         let staged = resumed.into_iter().flatten().filter(|part| part.number < layout.parts());
-        let receipts: Receipts = staged.filter_map(|part| Some((part.number, receipt(part).ok()?))).collect();
+        let receipts: Receipts = staged.filter_map(|part| Some((part.number, checked(part).ok()?.receipt))).collect();
 
         // The pages are checked first, so that an upload which cannot finish is not begun in the origin.
         self.io.check_pages(layout, &receipts).await?;
@@ -197,7 +204,7 @@ impl<I: AttemptIo> Attempt<'_, I> {
         }
 
         match self.io.stage(layout, &target, receipts).await {
-            Ok(Some(receipts)) => Ok(Phase::Staged { target: Box::new(target), receipts }),
+            Ok(Some(parts)) => Ok(Phase::Staged { target: Box::new(target), parts }),
             Ok(None) => Err(Stop::Outdated),
             // S3 also reports this after a late commit has landed, so a HEAD comes first.
             Err(failure) if lacks_parts(&failure) => Ok(Phase::Tried(failure)),
@@ -214,21 +221,27 @@ impl<I: AttemptIo> Attempt<'_, I> {
         Err(refused(&refusal))
     }
 
-    async fn commit(&self, head: &Head, target: v1::UploadTarget, receipts: Vec<String>) -> Result<Phase, Stop> {
+    async fn commit(&self, head: &Head, target: v1::UploadTarget, parts: Vec<v1::StagedPart>) -> Result<Phase, Stop> {
         let request = OriginRequest::Commit { upload_id: target.upload_id.clone() };
         let not_after_ms = self.rules.not_after_ms(head.seen.origin_ms);
-        let target = v1::UploadTarget { replaces: head.replaces(), ..target };
-        let message = v1::CommitUploadRequest { target: Some(target), receipts, not_after_ms };
+        // An object of one page needs no page checksums, and a data node of 0.5.0 reports none.
+        let has_crcs = target.length > PAGE_PAYLOAD_BYTES && parts.iter().all(|part| !part.page_crcs.is_empty());
+        let page_crcs =
+            if has_crcs { parts.iter().flat_map(|part| &part.page_crcs).copied().collect() } else { Vec::new() };
+        let receipts = parts.into_iter().map(|part| part.receipt).collect();
+        let message =
+            v1::CommitUploadRequest { target: Some(head.replacing(target)), receipts, not_after_ms, page_crcs };
         let failure = self.under_lease(request, not_after_ms, || self.io.commit(head.node, message)).await?;
         Ok(Phase::Tried(failure.unwrap_or_else(|| without_effect("the origin does not have the committed object"))))
     }
 
     async fn delete(&self, head: Head) -> Result<Phase, Stop> {
+        let version = head.checksummed_version();
         let SeenObject { etag, .. } = head.seen.object.ok_or(Stop::Outdated)?;
         let not_after_ms = self.rules.not_after_ms(head.seen.origin_ms);
         let namespace = self.id.namespace.0;
         let key = self.id.key.to_string().into();
-        let message = v1::DeleteOriginRequest { namespace, key, etag, not_after_ms };
+        let message = v1::DeleteOriginRequest { namespace, key, etag, not_after_ms, version };
         let failure =
             self.under_lease(OriginRequest::Delete, not_after_ms, || self.io.delete(head.node, message)).await?;
         Ok(Phase::Deleted(failure.unwrap_or_else(|| without_effect("the origin still has the deleted object"))))
@@ -331,6 +344,7 @@ fn target(record: &ObjectRecord) -> v1::UploadTarget {
         metadata: record.extras.metadata.clone().into(),
         upload_id: record.upload_id.clone(),
         replaces: String::new(),
+        replaced_version: None,
         md5: md5.unwrap_or_default().to_vec().into(),
     }
 }

@@ -48,13 +48,13 @@ pub trait StagedUploadIo {
     ) -> impl Future<Output = Result<v1::BeginUploadReply, OriginError>>;
     /// Checks that every part without a receipt can be read.
     fn check_pages(&self, layout: Layout, receipts: &Receipts) -> impl Future<Output = Result<(), OriginError>>;
-    /// Stages the parts without a receipt and returns all receipts. Returns `None` once the object stops uploading.
+    /// Stages the parts without a receipt and returns all parts. Returns `None` once the object stops uploading.
     fn stage(
         &self,
         layout: Layout,
         target: &v1::UploadTarget,
         receipts: Receipts,
-    ) -> impl Future<Output = Result<Option<Vec<String>>, OriginError>>;
+    ) -> impl Future<Output = Result<Option<Vec<v1::StagedPart>>, OriginError>>;
     /// Stops reporting the staged bytes.
     fn clear_progress(&self);
     /// Sends a commit, once.

@@ -103,7 +103,7 @@ impl StagedUploadIo for LeaderIo<'_> {
         layout: Layout,
         target: &v1::UploadTarget,
         receipts: Receipts,
-    ) -> Result<Option<Vec<String>>, OriginError> {
+    ) -> Result<Option<Vec<v1::StagedPart>>, OriginError> {
         self.staging(layout).run(target, receipts, &self.progress).await
     }
 

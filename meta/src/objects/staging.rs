@@ -88,13 +88,13 @@ impl Staging<'_> {
         result
     }
 
-    /// Stages the parts without a receipt and returns all receipts. Returns `None` once the object stops uploading.
+    /// Stages the parts without a receipt and returns all parts. Returns `None` once the object stops uploading.
     pub(super) async fn run(
         &self,
         target: &v1::UploadTarget,
-        mut receipts: Receipts,
+        receipts: Receipts,
         progress: &Progress<'_>,
-    ) -> Result<Option<Vec<String>>, OriginError> {
+    ) -> Result<Option<Vec<v1::StagedPart>>, OriginError> {
         let bytes_of = |number: u32| {
             let bytes = self.layout.bytes_of(self.layout.part(number));
             bytes.end - bytes.start
@@ -103,7 +103,10 @@ impl Staging<'_> {
             state.upload_record(self.id).and_then(|record| record.state()) == Some(UploadState::Uploading)
         };
         let mut staged_bytes = receipts.keys().copied().map(bytes_of).sum();
-        let mut missing: Vec<u32> = (0..self.layout.parts()).rev().filter(|it| !receipts.contains_key(it)).collect();
+        // The staged parts come last, because the CRCs of a multipart object cost a read.
+        let mut missing: Vec<u32> = (0..self.layout.parts()).rev().collect();
+        missing.sort_by_key(|number| !receipts.contains_key(number));
+        let mut staged = BTreeMap::new();
         let width = (self.origins.live_nodes().len().max(1) * PARTS_PER_NODE).min(PARTS_IN_FLIGHT_MAX);
         let mut parts = FuturesUnordered::new();
         loop {
@@ -111,25 +114,46 @@ impl Staging<'_> {
             while parts.len() < width
                 && let Some(number) = missing.pop()
             {
-                parts.push(async move { (number, self.stage(target, number).await) });
+                parts.push(self.complete(target, number, receipts.get(&number)));
             }
             let finished = timeout(POLL, parts.next()).await;
             if !self.shard.hosted.read(is_uploading) {
                 return Ok(None);
             }
             match finished {
-                Ok(Some((number, receipt))) => {
-                    receipts.insert(number, receipt?);
-                    staged_bytes += bytes_of(number);
+                Ok(Some(part)) => {
+                    let part = part?;
+                    if !receipts.contains_key(&part.number) {
+                        staged_bytes += bytes_of(part.number);
+                    }
+                    staged.insert(part.number, part);
                 }
-                Ok(None) => return Ok(Some(receipts.into_values().collect())),
+                Ok(None) => return Ok(Some(staged.into_values().collect())),
                 Err(_) => {}
             }
         }
     }
 
-    /// Stages one part on the best holder, or else on the others. Returns its receipt.
-    async fn stage(&self, target: &v1::UploadTarget, number: u32) -> Result<String, OriginError> {
+    /// Stages a part, or gets the CRCs of one that has a `receipt`. Without those CRCs the upload still goes on, because
+    /// the origin may by now have the only copy of that part.
+    async fn complete(
+        &self,
+        target: &v1::UploadTarget,
+        number: u32,
+        receipt: Option<&String>,
+    ) -> Result<v1::StagedPart, OriginError> {
+        let Some(receipt) = receipt else { return self.stage(target, number, "").await };
+        let part = self.stage(target, number, receipt).await;
+        Ok(part.unwrap_or_else(|_| v1::StagedPart { number, receipt: receipt.clone(), page_crcs: Vec::new() }))
+    }
+
+    /// Sends the call for one part to the best holder, or else to the others.
+    async fn stage(
+        &self,
+        target: &v1::UploadTarget,
+        number: u32,
+        receipt: &str,
+    ) -> Result<v1::StagedPart, OriginError> {
         let mut tried = BTreeSet::new();
         let mut tries = 0;
         loop {
@@ -143,14 +167,15 @@ impl Staging<'_> {
             let Some((node, slots)) = self.origins.least_busy(self.id.namespace, candidates, self.upload_parts) else {
                 return Err(OriginError::new(Cause::Unreachable, "no data node is available to contact the origin"));
             };
-            let message = v1::StagePartRequest { target: Some(target.clone()), number, pages, urgent: false };
+            let receipt = receipt.to_owned();
+            let message = v1::StagePartRequest { target: Some(target.clone()), number, pages, urgent: false, receipt };
             let send = async {
                 let _slot = slots.acquire().await;
                 self.send(node, message).await
             };
             let failure = tokio::select! {
                 result = send => match result {
-                    Ok(receipt) => return Ok(receipt),
+                    Ok(part) => return Ok(part),
                     Err(failure) => failure,
                 },
                 () = self.until_down(node) => OriginError::new(Cause::PageWaiting, format!("{node} stopped answering")),
@@ -169,7 +194,7 @@ impl Staging<'_> {
     }
 
     /// Repeats the call for as long as the node asks for that.
-    async fn send(&self, node: NodeId, mut message: v1::StagePartRequest) -> Result<String, OriginError> {
+    async fn send(&self, node: NodeId, mut message: v1::StagePartRequest) -> Result<v1::StagedPart, OriginError> {
         let number = message.number;
         let waiting =
             |why: &str| OriginError::new(Cause::PageWaiting, format!("{node} did not upload part {number}: {why}"));
@@ -178,7 +203,7 @@ impl Staging<'_> {
             let deadline = Instant::now() + CALL_TIMEOUT;
             let call = self.origins.holders.call(node, rpc::stage_part(&message), deadline);
             let retry_after = match call.await.map(|reply| reply.outcome) {
-                Ok(Some(Outcome::Staged(part))) => return receipt(part),
+                Ok(Some(Outcome::Staged(part))) => return checked(v1::StagedPart { number, ..part }),
                 Ok(Some(Outcome::Failure(failure))) => return Err(failure.into()),
                 Ok(Some(Outcome::RetryAfterMs(millis))) => Duration::from_millis(millis),
                 Err(CallError::Refused(Refusal::TooManyRequests(_))) => RETRY.first,
@@ -221,10 +246,10 @@ impl Staging<'_> {
     }
 }
 
-/// Validates a receipt.
-pub(super) fn receipt(part: v1::StagedPart) -> Result<String, OriginError> {
+/// Validates a part's receipt.
+pub(super) fn checked(part: v1::StagedPart) -> Result<v1::StagedPart, OriginError> {
     if part.receipt.len() <= RECEIPT_BYTES_MAX {
-        return Ok(part.receipt);
+        return Ok(part);
     }
     let why = format!("the origin's receipt for part {} is longer than {RECEIPT_BYTES_MAX} bytes", part.number);
     Err(OriginError::new(Cause::Origin(Kind::Refused), why))

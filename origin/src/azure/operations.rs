@@ -246,6 +246,23 @@ impl Origin for Azure {
             }
         })
     }
+
+    fn read_hidden<'a>(&'a self, name: &'a str) -> Reply<'a, Option<Bytes>> {
+        Box::pin(async move { self.client.send(self.request(Method::GET, name)).await?.hidden_file(&self.name).await })
+    }
+
+    fn write_hidden<'a>(&'a self, name: &'a str, bytes: Bytes) -> Reply<'a, ()> {
+        Box::pin(async move {
+            let request = self.request(Method::PUT, name).header("x-ms-blob-type", "BlockBlob");
+            let request = request.header("content-md5", base64_encode(&Md5::digest(&bytes)));
+            let head = self.client.sign(request.header("content-length", bytes.len())).await?;
+            self.client.transport.send(head, bytes, Delivery::Repeatable).await?.success(&self.name).map(drop)
+        })
+    }
+
+    fn remove_hidden<'a>(&'a self, name: &'a str) -> Reply<'a, ()> {
+        Box::pin(async move { self.client.send(self.request(Method::DELETE, name)).await?.removed(&self.name) })
+    }
 }
 
 /// All blocks of a blob need IDs of one length, at most 64 bytes. These have 54.

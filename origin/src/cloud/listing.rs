@@ -13,6 +13,7 @@
 use crate::{
     ListRequest, Listing, OriginError, Reply,
     names::{Listed, Properties, classify, listing, name_of},
+    page_checksums,
 };
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
 use std::{
@@ -100,8 +101,8 @@ pub(crate) async fn list<P: Pager>(pager: &P, root: &str, request: ListRequest<'
         let must_skip = marker.is_empty() && scope < after;
         let start_after = if must_skip && P::CAN_SEEK { &after } else { "" };
         let size = if is_behind || must_skip && !P::CAN_SEEK { P::PAGE_MAX } else { limit };
-        let page = pager.page(PageRequest { prefix: &scope, marker: &marker, start_after, is_shallow: false, size });
-        let page = page.await?;
+        let wanted = PageRequest { prefix: &scope, marker: &marker, start_after, is_shallow: false, size };
+        let page = page_past_checksums(pager, root, wanted).await?;
         let names = page.names.iter().map(|(name, _)| name.as_str());
         let end = names.filter(|name| name.starts_with(&scope)).max().unwrap_or_default();
         if !page.is_in_byte_order {
@@ -136,6 +137,19 @@ pub(crate) async fn list<P: Pager>(pager: &P, root: &str, request: ListRequest<'
     }
     let resume = if cursors.is_empty() { None } else { Some(encode(returned, &cursors)) };
     Ok(listing(entries, resume))
+}
+
+/// Reads a page. If that ends among the page checksums, of which there may be millions, adds the page after them.
+async fn page_past_checksums<P: Pager>(pager: &P, root: &str, request: PageRequest<'_>) -> Result<Page, OriginError> {
+    let mut page = pager.page(request).await?;
+    let folder = format!("{root}{}", page_checksums::FOLDER);
+    let last = page.names.iter().map(|(name, _)| name).max();
+    if P::CAN_SEEK && page.next.is_some() && last.is_some_and(|name| name.starts_with(&folder)) {
+        let following = pager.page(PageRequest { marker: "", start_after: &format!("{folder}~"), ..request }).await?;
+        page.names.extend(following.names);
+        page.next = following.next;
+    }
+    Ok(page)
 }
 
 fn entry(root: &str, name: String, properties: Properties) -> Option<(String, Listed)> {
@@ -258,6 +272,19 @@ mod tests {
             let empty = || Properties { etag: String::new(), length: 0, modified: None, is_archived: false };
             let names = names.iter().take(size as usize).map(|&name| (name.to_owned(), Some(empty())));
             Box::pin(std::future::ready(Ok(Page { names: names.collect(), next, is_in_byte_order: false })))
+        }
+    }
+
+    #[test]
+    fn the_page_checksums_hide_no_key_and_are_skipped_where_a_store_can_seek() {
+        let keys = [".a", ".quarry-x", ".quarry.y/z", "a", "b/c"];
+        let hidden: Vec<_> = (0..200).map(|number| format!("{}{number:02x}/f", page_checksums::FOLDER)).collect();
+        let names: Vec<_> = hidden.iter().map(String::as_str).chain(keys).collect();
+        for (slash, limit) in [("/", 1), ("/", 3), ("\0", 1), ("\0", 3)] {
+            let s3 = Store::<true>::new(&names, slash);
+            assert_eq!(s3.keys("", "", limit, true), keys);
+            assert!(s3.requests.into_inner() < 60, "{slash:?} by {limit}");
+            assert_eq!(Store::<false>::new(&names, slash).keys("", "", limit, true), keys);
         }
     }
 

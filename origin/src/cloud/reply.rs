@@ -8,7 +8,9 @@ use super::{
     transport::causes,
     unquoted,
 };
-use crate::{Change, FailureKind, OriginError, OriginTime, Stored, common::uploaded_as};
+use crate::{
+    Change, FailureKind, OriginError, OriginTime, Stored, common::uploaded_as, page_checksums::FILE_BYTES_MAX,
+};
 use bytes::{Bytes, BytesMut};
 use http::{StatusCode, response::Parts};
 use http_body_util::BodyExt as _;
@@ -87,6 +89,7 @@ impl Response {
             etag: self.etag()?,
             length: self.object_length()?,
             content_type: self.content_type(),
+            is_rewritten: false,
             uploaded_as: uploaded_as(self.header(version), self.header(checksum)),
             md5: None,
             metadata: super::metadata::of_headers(&self.head.headers),
@@ -148,6 +151,19 @@ impl Response {
         }
         let length = range.end - range.start;
         self.collect(length, length).await
+    }
+
+    /// The body of a hidden file; `None` if it is missing.
+    pub(crate) async fn hidden_file(self, origin: &str) -> Result<Option<Bytes>, OriginError> {
+        if self.is_missing_object() {
+            return Ok(None);
+        }
+        self.success(origin)?.collect(0, FILE_BYTES_MAX).await.map(Some)
+    }
+
+    /// The outcome of a request that removes a hidden file.
+    pub(crate) fn removed(self, origin: &str) -> Result<(), OriginError> {
+        if self.is_missing_object() { Ok(()) } else { self.success(origin).map(drop) }
     }
 
     async fn collect(&mut self, least: u64, most: u64) -> Result<Bytes, OriginError> {

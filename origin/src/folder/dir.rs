@@ -1,7 +1,7 @@
 //! An open directory. Every step below it is relative to its descriptor and follows no symbolic link, so no name can
 //! lead out of the origin. Every function blocks on the disk.
 
-use crate::{FailureKind, OriginError, OriginTime};
+use crate::{FailureKind, OriginError, OriginTime, common::random};
 use rustix::{
     fs::{self, AtFlags, FileType, Mode, OFlags, Stat},
     io::Errno,
@@ -9,7 +9,7 @@ use rustix::{
 use std::{
     ffi::CString,
     fs::File,
-    io,
+    io::{self, Write as _},
     path::{Path, PathBuf},
 };
 
@@ -101,10 +101,29 @@ impl Dir {
 
     /// The start of a small file; empty if it is missing or is not text.
     pub(super) fn read(&self, name: &str) -> Result<String> {
-        let Some(file) = self.open(name, OFlags::RDONLY)? else { return Ok(String::new()) };
+        Ok(self.read_bytes(name, 4096)?.and_then(|bytes| String::from_utf8(bytes).ok()).unwrap_or_default())
+    }
+
+    /// The first bytes of a file, up to `limit`; `None` if it is missing.
+    pub(super) fn read_bytes(&self, name: &str, limit: u64) -> Result<Option<Vec<u8>>> {
+        let Some(file) = self.open(name, OFlags::RDONLY)? else { return Ok(None) };
         let mut bytes = Vec::new();
-        io::copy(&mut io::Read::take(file, 4096), &mut bytes).map_err(|error| self.failure("read", name, error))?;
-        Ok(String::from_utf8(bytes).unwrap_or_default())
+        io::copy(&mut io::Read::take(file, limit), &mut bytes).map_err(|error| self.failure("read", name, error))?;
+        Ok(Some(bytes))
+    }
+
+    /// Creates or replaces a file in one step, durably.
+    pub(super) fn write(&self, name: &str, bytes: &[u8]) -> Result<()> {
+        let failed = |error: io::Error| self.failure("write", name, error);
+        let temporary = format!("new-{}", hex::encode(random::<8>()));
+        let file = self.open(&temporary, OFlags::WRONLY | OFlags::CREATE)?;
+        let mut file = file.ok_or_else(|| failed(io::ErrorKind::NotFound.into()))?;
+        let written = file.write_all(bytes).and_then(|()| file.sync_data());
+        if let Err(error) = written.and_then(|()| Ok(fs::renameat(&self.file, &temporary, &self.file, name)?)) {
+            let _ = self.unlink(&temporary);
+            return Err(failed(error));
+        }
+        self.sync()
     }
 
     /// The entries whose names are text, in any order.

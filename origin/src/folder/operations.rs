@@ -7,9 +7,10 @@
 
 use super::{
     blocks::Block,
+    comparison::Comparisons,
     dir::{Result, failure},
     staging::Staging,
-    tree::Tree,
+    tree::{Found, Tree},
 };
 use crate::{
     Change, FailureKind, HeadReply, ListRequest, Listing, Origin, OriginTime, Part, PutReply, Reply, Settings, Upload,
@@ -33,15 +34,16 @@ use tokio::{
 const LOCK_TIMEOUT: Duration = Duration::from_secs(20);
 const LOCK_POLL_MAX: Duration = Duration::from_millis(16);
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Folder {
     tree: Arc<Tree>,
     /// Queues this process's requests for the lock file, so that `head` requests cannot starve a commit.
-    queue: RwLock<()>,
+    queue: Arc<RwLock<()>>,
+    pub(super) comparisons: Arc<Comparisons>,
 }
 
 #[derive(Clone, Copy)]
-enum Sharing {
+pub(super) enum Sharing {
     Shared,
     Exclusive,
 }
@@ -55,7 +57,7 @@ struct LockedPart {
 impl Folder {
     pub(crate) fn new(url: &OriginUrl, settings: &Settings) -> Result<Self> {
         let tree = Tree::new(settings, url.container(), url.prefix())?;
-        Ok(Self { tree: Arc::new(tree), queue: RwLock::new(()) })
+        Ok(Self { tree: Arc::new(tree), queue: Arc::default(), comparisons: Arc::default() })
     }
 
     /// Runs `work` to its end, even if the caller stops waiting.
@@ -87,7 +89,7 @@ impl Folder {
     }
 
     /// Runs `work` under the folder's lock.
-    async fn locked<T: Send + 'static>(
+    pub(super) async fn locked<T: Send + 'static>(
         &self,
         sharing: Sharing,
         work: impl FnOnce(&Tree) -> Result<T> + Send + 'static,
@@ -165,7 +167,7 @@ impl Folder {
         let sealed = upload.clone();
         let receipts = receipts.to_vec();
         let seal = move |tree: &Tree| {
-            if tree.head(&sealed.key)?.map(|found| found.etag) != sealed.replaces {
+            if tree.head(&sealed.key)?.map(|found| found.object.etag) != sealed.replaces {
                 return Ok(None);
             }
             let staging = tree.staging(&id)?;
@@ -207,8 +209,14 @@ impl Origin for Folder {
     fn head<'a>(&'a self, key: &'a ObjectKey) -> Reply<'a, HeadReply> {
         Box::pin(async move {
             let at = OriginTime::local();
-            let key = key.clone();
-            Ok(HeadReply { object: self.locked(Sharing::Shared, move |tree| tree.head(&key)).await?, at })
+            let name = key.clone();
+            let object = match self.locked(Sharing::Shared, move |tree| tree.head(&name)).await? {
+                Some(Found { in_doubt: Some(recorded), .. }) if self.has_content(key, &recorded).await? => {
+                    Some(recorded)
+                }
+                found => found.map(|found| found.object),
+            };
+            Ok(HeadReply { object, at })
         })
     }
 
@@ -263,7 +271,7 @@ impl Origin for Folder {
                 return change.into();
             }
             let key = upload.key.clone();
-            let found = self.run(move |tree| tree.head(&key)).await.ok().flatten();
+            let found = self.run(move |tree| tree.head(&key)).await.ok().flatten().map(|found| found.object);
             let ours = found.filter(|found| found.uploaded_as == Some((upload.version, upload.checksum)));
             PutReply { change, etag: ours.map(|ours| ours.etag) }
         })
@@ -279,5 +287,20 @@ impl Origin for Folder {
         let etag = etag.to_owned();
         let delete = self.locked(Sharing::Exclusive, move |tree| tree.delete(&key, &etag, not_after));
         Box::pin(async move { delete.await.unwrap_or_else(Change::Failed) })
+    }
+
+    fn read_hidden<'a>(&'a self, name: &'a str) -> Reply<'a, Option<Bytes>> {
+        let name = name.to_owned();
+        Box::pin(self.run(move |tree| tree.read_hidden(&name)))
+    }
+
+    fn write_hidden<'a>(&'a self, name: &'a str, bytes: Bytes) -> Reply<'a, ()> {
+        let name = name.to_owned();
+        Box::pin(self.run(move |tree| tree.write_hidden(&name, &bytes)))
+    }
+
+    fn remove_hidden<'a>(&'a self, name: &'a str) -> Reply<'a, ()> {
+        let name = name.to_owned();
+        Box::pin(self.run(move |tree| tree.remove_hidden(&name)))
     }
 }

@@ -12,11 +12,9 @@
 use super::{
     blocks::{ALIGN_BYTES, Block},
     dir::{Dir, Result, etag},
+    metadata,
 };
-use crate::{
-    FailureKind, OriginError, Upload,
-    common::{crc_text, random, version_text},
-};
+use crate::{FailureKind, OriginError, Upload, common::random};
 use rustix::{
     fs::{self, AtFlags, OFlags},
     io::Errno,
@@ -31,8 +29,6 @@ use std::{
 const UPLOADS: &str = ".quarry/uploads";
 const TRASH: &str = ".quarry/trash";
 const DATA: &str = "data";
-/// Starts the line with the MD5. Its name is reserved, so no release takes it for a pair of the user.
-pub(super) const MD5: &str = "quarry-md5=";
 const RECEIPT_BYTES: usize = 8;
 
 pub(super) struct Staging {
@@ -138,13 +134,7 @@ impl Staging {
         if stat.st_size.cast_unsigned() != upload.layout.length() {
             return Err(FailureKind::Refused.because("the staged file has another length than the object"));
         }
-        let version = version_text(upload.version);
-        let checksum = crc_text(upload.checksum.0);
-        let text = format!("{}\n{version}\n{checksum}\n{}\n", etag(&stat), upload.content_type);
-        let mut text = upload.metadata.iter().fold(text, |text, (name, value)| text + name + "=" + value + "\n");
-        if let Some(md5) = upload.md5_text() {
-            text.extend([MD5, &md5, "\n"]);
-        }
+        let text = metadata::encode(upload, &etag(&stat));
         let name = format!("metadata-{}", hex::encode(random::<8>()));
         let file = self.dir.open(&name, OFlags::WRONLY | OFlags::CREATE)?.ok_or_else(gone)?;
         file.write_all_at(text.as_bytes(), 0).and_then(|()| file.sync_data()).map_err(failed)?;

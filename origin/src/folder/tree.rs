@@ -4,10 +4,9 @@
 //! ROOT/NAME/PREFIX/KEY              an object: a plain file
 //! ROOT/NAME/.quarry/identity        one line, which every request checks
 //! ROOT/NAME/.quarry/lock            exclusive for a commit or delete, shared for a head request
-//! ROOT/NAME/.quarry/metadata/XX/ID  lines: ETag, version, checksum, content type, each NAME=VALUE of the user,
-//!                                   and possibly quarry-md5=MD5-LENGTH (ID is a hash of PREFIX/KEY)
+//! ROOT/NAME/.quarry/metadata/XX/ID  see `metadata`; ID is a hash of PREFIX/KEY
 //! ```
-//! Metadata counts only while its ETag is that of the file, so it never describes another program's file. While a
+//! Metadata count only for the file that they name or a copy of it, so they never describe another program's. While a
 //! commit replaces an object, the new metadata is in `ID.next`, so either file has its metadata after a crash.
 //!
 //! The *container* is `ROOT/NAME`. A *commit* links the finished file of an upload under its key. `operations` takes
@@ -17,12 +16,13 @@ use super::{
     dir::{Dir, Result, etag, modified},
     identity::Expectations,
     list::list,
-    staging::{MD5, Staging, gone},
+    metadata::{self, Relation},
+    staging::{Staging, gone},
     vacancy,
 };
 use crate::{
     Change, FailureKind, Listing, OriginTime, Settings, Stored,
-    common::{stated_md5, too_late, uploaded_as, version_text},
+    common::{too_late, version_text},
 };
 use bytes::Bytes;
 use quarry_wire::{
@@ -45,6 +45,13 @@ pub(super) struct Tree {
     pub(super) expectations: Arc<Expectations>,
 }
 
+/// A file under a key.
+pub(super) struct Found {
+    pub(super) object: Stored,
+    /// The same file with metadata that belong to it only if its content has their checksum.
+    pub(super) in_doubt: Option<Stored>,
+}
+
 impl Tree {
     pub(super) fn new(settings: &Settings, name: &str, prefix: &str) -> Result<Self> {
         let unset = || FailureKind::Refused.because("the data node serves no folder origins: set its origin.folder");
@@ -54,12 +61,12 @@ impl Tree {
     }
 
     /// The folder, if it has the expected identity. `None` before the first write.
-    fn container(&self) -> Result<Option<Dir>> {
+    pub(super) fn container(&self) -> Result<Option<Dir>> {
         let container = self.unverified_container()?;
         self.verify(container.as_ref()).map(|()| container)
     }
 
-    fn writable_container(&self) -> Result<Dir> {
+    pub(super) fn writable_container(&self) -> Result<Dir> {
         self.container()?.map_or_else(|| Dir::root(&self.root)?.ensure(&self.name), Ok)
     }
 
@@ -93,38 +100,47 @@ impl Tree {
             .map_err(|error| top.failure("write", "", error))
     }
 
-    pub(super) fn head(&self, key: &ObjectKey) -> Result<Option<Stored>> {
+    pub(super) fn head(&self, key: &ObjectKey) -> Result<Option<Found>> {
         let Some((container, parent)) = self.parent(key)? else { return Ok(None) };
         let Some(stat) = parent.regular(file_name(key))? else { return Ok(None) };
-        let etag = etag(&stat);
-        let length = stat.st_size.cast_unsigned();
-        let mut stored = Stored {
-            etag,
-            length,
+        let file = Stored {
+            etag: etag(&stat),
+            length: stat.st_size.cast_unsigned(),
             content_type: String::new(),
             uploaded_as: None,
+            is_rewritten: false,
             md5: None,
             metadata: Metadata::default(),
             modified: modified(&stat),
         };
         let (path, name) = self.metadata_place(key);
         let text =
-            container.find(&path)?.map(|dir| metadata_of(&dir, &name, &stored.etag)).transpose()?.unwrap_or_default();
-        if let [etag, version, checksum, content_type, ref pairs @ ..] = text.lines().collect::<Vec<_>>()[..]
-            && etag == stored.etag
-        {
-            stored.uploaded_as = uploaded_as(version, checksum);
-            stored.md5 = pairs.iter().find_map(|pair| stated_md5(pair.strip_prefix(MD5)?, length));
-            content_type.clone_into(&mut stored.content_type);
-            stored.metadata = Metadata::of_foreign(pairs.iter().filter_map(|pair| pair.split_once('=')));
-        }
+            container.find(&path)?.map(|dir| metadata_of(&dir, &name, &file.etag)).transpose()?.unwrap_or_default();
+        let found = match metadata::relation(&text, &file.etag) {
+            Relation::Same => Found { object: metadata::apply(&text, file), in_doubt: None },
+            Relation::SameSize => {
+                let recorded = metadata::apply(&metadata::rebind(&text, &file.etag), file.clone());
+                Found { object: file, in_doubt: Some(recorded) }
+            }
+            Relation::Other => Found { object: file, in_doubt: None },
+        };
         // A killed commit may not have synced its link, and this reply lets the cluster drop the pages.
-        if let Some((version, _)) = stored.uploaded_as
+        if let Some((version, _)) = found.object.uploaded_as
             && Staging::exists(&container, &self.upload_id(key, version))?
         {
             parent.sync()?;
         }
-        Ok(Some(stored))
+        Ok(Some(found))
+    }
+
+    /// Ends the doubt about `recorded`, unless the file or its metadata have changed. The caller holds the exclusive lock.
+    pub(super) fn rebind(&self, key: &ObjectKey, recorded: &Stored) -> Result<()> {
+        if self.head(key)?.and_then(|found| found.in_doubt).as_ref() != Some(recorded) {
+            return Ok(());
+        }
+        let (path, name) = self.metadata_place(key);
+        let dir = self.writable_container()?.ensure(&path)?;
+        dir.write(&name, metadata::rebind(&dir.read(&name)?, &recorded.etag).as_bytes())
     }
 
     pub(super) fn read(&self, key: &ObjectKey, expected: &str, range: Range<u64>) -> Result<Bytes> {
@@ -296,14 +312,18 @@ fn next_name(metadata: &str) -> String {
     format!("{metadata}.next")
 }
 
-fn describes(metadata: &str, etag: &str) -> bool {
-    metadata.lines().next() == Some(etag)
+fn describes(text: &str, etag: &str) -> bool {
+    metadata::relation(text, etag) == Relation::Same
 }
 
-/// The metadata under `name`, or else that of an unfinished replacement.
+/// The metadata under `name`, unless only those of an unfinished replacement describe the file.
 fn metadata_of(dir: &Dir, name: &str, etag: &str) -> Result<String> {
     let text = dir.read(name)?;
-    if describes(&text, etag) { Ok(text) } else { dir.read(&next_name(name)) }
+    if describes(&text, etag) {
+        return Ok(text);
+    }
+    let next = dir.read(&next_name(name))?;
+    Ok(if describes(&next, etag) { next } else { text })
 }
 
 fn file_name(key: &ObjectKey) -> &str {

@@ -58,9 +58,14 @@ impl Client {
 
     /// Sends a request that has no body and is safe to repeat. It is sent again if the region or the keys change.
     pub(super) async fn send(&self, request: &Request) -> Result<Response, OriginError> {
+        self.send_body(request, Bytes::new()).await
+    }
+
+    /// Like [`Client::send`], with a body.
+    pub(super) async fn send_body(&self, request: &Request, body: Bytes) -> Result<Response, OriginError> {
         let attempt = async || {
             let (head, signed) = self.sign(request, None).await?;
-            let reply = self.transport.send(head, Bytes::new(), Delivery::Repeatable).await?;
+            let reply = self.transport.send(head, body.clone(), Delivery::Repeatable).await?;
             Ok::<_, OriginError>(self.adapt_to_refusal(&signed, reply).await)
         };
         // The outer error is a request without a reply. The inner one says that the region or the keys have changed.

@@ -297,6 +297,22 @@ impl Origin for S3 {
             }
         })
     }
+
+    fn read_hidden<'a>(&'a self, name: &'a str) -> Reply<'a, Option<Bytes>> {
+        Box::pin(async move { self.client.send(&self.request(Method::GET, name)).await?.hidden_file(&self.name).await })
+    }
+
+    fn write_hidden<'a>(&'a self, name: &'a str, bytes: Bytes) -> Reply<'a, ()> {
+        Box::pin(async move {
+            let crc = base64_encode(&crc_fast::crc32_iscsi(&bytes).to_be_bytes());
+            let request = self.encryption.apply(self.request(Method::PUT, name)).header("x-amz-checksum-crc32c", crc);
+            self.client.send_body(&request, bytes).await?.success(&self.name).map(drop)
+        })
+    }
+
+    fn remove_hidden<'a>(&'a self, name: &'a str) -> Reply<'a, ()> {
+        Box::pin(async move { self.client.send(&self.request(Method::DELETE, name)).await?.removed(&self.name) })
+    }
 }
 
 /// Whether a PUT commits this upload. A multipart upload that an older release began for an empty object must restart.

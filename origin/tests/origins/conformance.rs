@@ -88,12 +88,34 @@ async fn conforms(store: &Store) {
         odd_keys_are_stored_under_their_own_names(store).boxed_local(),
         listings_are_in_byte_order_at_any_page_size(store).boxed_local(),
         the_check_passes_and_leaves_no_object(store).boxed_local(),
+        hidden_files_are_replaced_and_removed_and_never_listed(store).boxed_local(),
     ];
     let mut failures = 0;
     for case in cases {
         failures += u32::from(AssertUnwindSafe(case).catch_unwind().await.is_err());
     }
     assert_eq!(failures, 0, "cases failed");
+}
+
+async fn hidden_files_are_replaced_and_removed_and_never_listed(store: &Store) {
+    let origin = &*store.open("hidden");
+    let names = ["00/a", "00/b", "7f/a", "ff/a"].map(|name| format!(".quarry/checksums/{name}"));
+    for name in &names {
+        assert_eq!(origin.read_hidden(name).await, Ok(None));
+        for bytes in ["first", "second"].map(Bytes::from) {
+            origin.write_hidden(name, bytes.clone()).await.expect("it is written");
+            assert_eq!(origin.read_hidden(name).await, Ok(Some(bytes)));
+        }
+    }
+    let keys = [".a", ".quarry-x", "a", "b/c"];
+    keys.iter().for_each(|key| store.put(&format!("hidden/{key}"), b"x"));
+    for limit in [1, 3, 100] {
+        assert_eq!(list(origin, "", "", limit).await, keys);
+    }
+    for _ in 0..2 {
+        assert_eq!(origin.remove_hidden(&names[0]).await, Ok(()));
+        assert_eq!(origin.read_hidden(&names[0]).await, Ok(None));
+    }
 }
 
 async fn an_md5_counts_only_for_the_bytes_that_the_store_has(store: &Store) {

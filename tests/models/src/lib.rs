@@ -37,6 +37,8 @@ mod multipart;
 #[cfg(test)]
 mod origin;
 #[cfg(test)]
+mod page_checksums;
+#[cfg(test)]
 mod rails;
 #[cfg(test)]
 mod removal;

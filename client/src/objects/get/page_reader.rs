@@ -233,7 +233,7 @@ impl PageReader {
             let bytes = self.layout.page(page.number);
             Box::pin(table::read_from_origin(&self.objects, (&self.stat, etag), layout, bytes, limit)).await
         } else {
-            self.objects.origin().read(&self.stat.key, etag, layout, page.number, range, limit).await
+            self.objects.origin().read(&self.stat, etag, layout, page.number, range, limit).await
         };
         match &result {
             Ok(found) => metrics::record_page_read("origin", found.bytes.len() as u64),
@@ -284,13 +284,15 @@ async fn etag_of(
 ) -> Result<String, ObjectError> {
     let key = &stat.key;
     let state = stat.state.unwrap_or(UploadState::Uploaded);
-    if state == UploadState::Uploaded
-        && let Some(etag) = stat.etag.clone()
+    let recorded = if state == UploadState::Uploaded { stat.etag.clone() } else { None };
+    if !stat.cached
+        && let Some(etag) = recorded
     {
         return Ok(etag);
     }
-    // The origin may have the object although the shard does not know it, if the reply to a commit was lost.
+    // The origin may have the object although the shard does not know it, if the reply to a commit was lost. The
+    // shard also keeps the ETag from before a move of the origin.
     let found = objects.stat_origin(key, mark, limit.step()).await?;
     let ours = found.filter(|it| it.is_same_object(stat));
-    ours.and_then(|it| it.etag).ok_or_else(|| ObjectError::Expired { key: key.clone(), state })
+    ours.and_then(|it| it.etag).or(recorded).ok_or_else(|| ObjectError::Expired { key: key.clone(), state })
 }

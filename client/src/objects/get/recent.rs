@@ -1,7 +1,7 @@
 //! Adds up the checksum of an origin's object over all reads through one handle of its namespace.
 //!
-//! An origin has no checksums of pages. S3 tools fetch a large object in ranges, and resume a failed get with a range.
-//! The gateway opens the object for each of them, so no single reader sees all pages.
+//! An object of 0.5.0 has no page checksums until a data node has scanned it. S3 tools fetch a large object in ranges,
+//! and resume a failed get with a range. The gateway opens the object for each of them, so no single reader sees all pages.
 
 use super::tally::Tally;
 use crate::objects::types::ObjectStat;

@@ -82,6 +82,7 @@ mod tests {
             length: 1,
             content_type: String::new(),
             uploaded_as: None,
+            is_rewritten: false,
             md5: None,
             metadata: quarry_wire::object::Metadata::default(),
             modified: None,

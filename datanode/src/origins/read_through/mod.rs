@@ -5,7 +5,7 @@
 //! `flights` shares a request among its callers, `metadata` caches the replies to head requests, and `page_cache` keeps
 //! pages in files. Both caches evict by `lru`.
 //!
-//! `reader` combines them to answer a call.
+//! `verification` knows the CRCs that pages must have. `reader` combines them to answer a call.
 
 pub(crate) mod flights;
 pub(crate) mod lru;
@@ -13,5 +13,6 @@ pub(crate) mod metadata;
 pub(crate) mod page_cache;
 mod page_file;
 mod reader;
+mod verification;
 
 pub(crate) use reader::{PageStream, ReadThrough};

@@ -5,6 +5,7 @@ use super::{
     flights::Flights,
     metadata::{MetadataCache, MissMark, Requested},
     page_cache::{PageCache, PageId},
+    verification::{Verifier, check_page},
 };
 use crate::{
     calls::refusals,
@@ -24,7 +25,8 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::{
-    StreamExt as _, TryStreamExt as _,
+    StreamExt as _, TryFutureExt as _, TryStreamExt as _,
+    future::try_join,
     stream::{self, BoxStream},
 };
 use parking_lot::Mutex;
@@ -66,6 +68,7 @@ pub(crate) struct ReadThrough {
     staging: Arc<Staging>,
     heads: Flights<(Scope, ObjectKey, MissMark), HeadReply>,
     loads: Flights<PageId, LoadedPage>,
+    verifier: Arc<Verifier>,
     origin_budget: ByteBudget,
     cache_budget: ByteBudget,
 }
@@ -79,6 +82,7 @@ impl ReadThrough {
             staging,
             heads: Flights::default(),
             loads: Flights::default(),
+            verifier: Arc::default(),
             origin_budget: ByteBudget::new(origin_budget_bytes),
             cache_budget: ByteBudget::new(CACHE_BUDGET_BYTES),
         }
@@ -177,13 +181,14 @@ impl ReadThrough {
         let scope = namespace.scope;
         let etag = request.etag;
         let id = PageId { scope, key: key.clone(), etag: etag.clone(), offset, bytes };
+        self.verifier.check_object(&id)?;
         let page = PageKey::Origin { scope, key, etag, offset, bytes };
         let plan = self.staging.plan((NamespaceId(request.namespace), host), page, &options, deadline).await?;
         // Hits of the cache say nothing about a queue for the origin.
         let queue = if self.pages.find(&id).is_some() { &self.cache_budget } else { &namespace.read_share };
         let queued = QueuedRead::new(Arc::clone(&queue.activity), &options, deadline);
 
-        let read = Arc::clone(self).deliver(namespace, id, plan, queued.clone());
+        let read = Arc::clone(self).deliver(namespace, id, request.is_foreign, plan, queued.clone());
         let notice = v1::OriginPagePart { queued: true, ..Default::default() };
         queued.reply(Box::pin(read), notice, || timed_out().into(), failed_part).await
     }
@@ -192,6 +197,7 @@ impl ReadThrough {
         self: Arc<Self>,
         namespace: Arc<Namespace>,
         id: PageId,
+        is_foreign: bool,
         plan: ReadPlan,
         queued: QueuedRead,
     ) -> Result<PageStream, OriginCallError> {
@@ -210,7 +216,7 @@ impl ReadThrough {
             }
         }
 
-        let load = Arc::clone(&self).load(namespace, id.clone());
+        let load = Arc::clone(&self).load(namespace, id.clone(), is_foreign);
         let (page, is_shared) = self.loads.join(id.clone(), |running| *running == id, load, queued.end).await;
         if is_shared {
             metrics::page_lookup(Lookup::Shared);
@@ -231,14 +237,19 @@ impl ReadThrough {
         Ok(into_stream(delivery, (permits, turn), queued))
     }
 
-    async fn load(self: Arc<Self>, namespace: Arc<Namespace>, id: PageId) -> Result<LoadedPage, OriginCallError> {
+    async fn load(
+        self: Arc<Self>,
+        namespace: Arc<Namespace>,
+        id: PageId,
+        is_foreign: bool,
+    ) -> Result<LoadedPage, OriginCallError> {
         if let Some(page) = self.load_cached(&id).await? {
             self.cache_budget.activity.record();
             metrics::page_lookup(Lookup::Hit);
             return Ok(page);
         }
         metrics::page_lookup(Lookup::Miss);
-        let page = self.fetch(&namespace, &id).await?;
+        let page = self.fetch(&namespace, &id, is_foreign).await?;
         let cache = Arc::clone(&self.pages);
         let stored = page.clone();
         let write = spawn_blocking(move || {
@@ -264,13 +275,20 @@ impl ReadThrough {
         Ok(timeout(DISK_TIMEOUT, read).await.ok().and_then(Result::ok).flatten())
     }
 
-    async fn fetch(&self, namespace: &Namespace, id: &PageId) -> Result<LoadedPage, OriginCallError> {
+    async fn fetch(
+        &self,
+        namespace: &Arc<Namespace>,
+        id: &PageId,
+        is_foreign: bool,
+    ) -> Result<LoadedPage, OriginCallError> {
         let origin = namespace.client.get(Instant::now() + QUEUE_TIMEOUT).await?;
         let share = self.take_room(&namespace.read_share, id).await?;
         let permit = self.take_room(&self.origin_budget, id).await?;
         let read = origin.read(&id.key, &id.etag, id.offset..id.offset + id.bytes);
-        let bytes = send(Operation::Read, Instant::now() + REQUEST_TIMEOUT, read).await.inspect_err(|error| {
-            if error.kind == FailureKind::Changed {
+        let read = send(Operation::Read, Instant::now() + REQUEST_TIMEOUT, read).err_into();
+        let fetched = try_join(read, self.verifier.expected(namespace, id, is_foreign)).await;
+        let (bytes, expected) = fetched.inspect_err(|error| {
+            if matches!(error, OriginCallError::Origin(OriginError { kind: FailureKind::Changed, .. })) {
                 self.metadata.lock().changed(&(id.scope, id.key.clone()), &id.etag);
             }
         })?;
@@ -282,7 +300,9 @@ impl ReadThrough {
 
         namespace.read_share.activity.record();
         self.origin_budget.activity.record();
-        Ok(LoadedPage { crc: journal::checksum(&bytes), bytes, permits: Arc::new([share, permit]) })
+        let crc = journal::checksum(&bytes);
+        check_page(id, expected, crc)?;
+        Ok(LoadedPage { crc, bytes, permits: Arc::new([share, permit]) })
     }
 
     /// Waits for room in `budget` while its queue advances. Fails if the flight's callers have all left by then.

@@ -10,6 +10,7 @@
 //! | `throttle` | slowing parts down while reads need the CPU |
 
 pub(crate) mod background;
+mod page_crcs;
 pub(crate) mod part;
 pub(crate) mod rate_limiter;
 mod single;

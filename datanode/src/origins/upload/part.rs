@@ -7,7 +7,7 @@
 //! A part has one verified page in memory at a time. It hands every step that needs a lock of the journal or of the
 //! cluster view to the node's main runtime.
 
-use super::{rate_limiter::RateLimiter, throttle::Throttle};
+use super::{page_crcs::PageCrcs, rate_limiter::RateLimiter, throttle::Throttle};
 use crate::{
     cluster::meta_client::Channels,
     copies::reads::{PageReader, Requester},
@@ -21,7 +21,7 @@ use crate::{
     origins::metrics,
 };
 use bytes::Bytes;
-use futures::{StreamExt as _, stream};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
 use quarry_origin::{Origin, OriginError, Part, Upload};
 use quarry_proto::{convert::required, refusal::Refusal, v1};
@@ -32,7 +32,7 @@ use quarry_wire::{
     page::Page,
 };
 use std::{
-    io,
+    io, mem,
     ops::Range,
     sync::{
         Arc, OnceLock,
@@ -74,7 +74,11 @@ pub(crate) struct Copies {
 pub(crate) struct PartPlan {
     pub(crate) upload: Upload,
     pub(crate) number: u32,
+    /// Set if the origin has the part, so that only the CRCs of its pages are wanted.
+    pub(crate) receipt: Option<String>,
     pages: Vec<Copies>,
+    /// Whether `pages` differ from the pages in the origin.
+    is_sliced: bool,
 }
 
 impl PartPlan {
@@ -177,26 +181,51 @@ impl PageSources {
             let located = if *node == self.node { self.journal.locate(first) } else { None };
             pages.push(Copies { slice, holders, located });
         }
-        Ok(Ok(PartPlan { upload, number, pages }))
+        Ok(Ok(PartPlan { upload, number, receipt: None, pages, is_sliced }))
     }
 
-    /// Stages a part and returns its receipt.
+    /// Stages a part, unless the origin has it.
     pub(crate) async fn stage(
         self: Arc<Self>,
         origin: Arc<dyn Origin>,
         plan: PartPlan,
         pace: Pace,
         progress: Arc<Progress>,
-    ) -> Result<String, PartError> {
-        let crc = self.checksum(&plan.pages).await?;
-        let pages = (0..).zip(plan.pages).collect::<Vec<_>>().into_iter();
-        let body = Body { sources: self, pages, page: Bytes::new(), pace, progress: Arc::clone(&progress) };
-        let body = stream::try_unfold(body, |mut body| async { Ok(body.next().await?.map(|chunk| (chunk, body))) });
-        let part = Part { number: plan.number, crc: crc.0, body: body.fuse().boxed() };
-        origin.stage(&plan.upload, part).await.map_err(|error| match progress.unavailable.get() {
-            Some(index) => PartError::PageUnavailable(*index),
-            None => PartError::Origin(error),
-        })
+    ) -> Result<v1::StagedPart, PartError> {
+        let sent = Arc::<Mutex<PageCrcs>>::default();
+        let receipt = if let Some(receipt) = plan.receipt.clone() {
+            receipt
+        } else {
+            let crc = self.checksum(&plan.pages).await?;
+            let pages = (0..).zip(plan.pages.clone()).collect::<Vec<_>>().into_iter();
+            let sources = Arc::clone(&self);
+            let body = Body { sources, pages, page: Bytes::new(), pace, progress: Arc::clone(&progress) };
+            let body = stream::try_unfold(body, |mut body| async { Ok(body.next().await?.map(|chunk| (chunk, body))) });
+            let crcs = if plan.is_sliced { Some(Arc::clone(&sent)) } else { None };
+            let body = body.inspect_ok(move |chunk| crcs.iter().for_each(|crcs| crcs.lock().add(chunk)));
+            let part = Part { number: plan.number, crc: crc.0, body: body.fuse().boxed() };
+            origin.stage(&plan.upload, part).await.map_err(|error| match progress.unavailable.get() {
+                Some(index) => PartError::PageUnavailable(*index),
+                None => PartError::Origin(error),
+            })?
+        };
+        let sent = mem::take(&mut *sent.lock()).finish(plan.bytes());
+        let page_crcs = if let Some(crcs) = sent { crcs } else { self.page_crcs(&plan, &progress).await? };
+        Ok(v1::StagedPart { number: plan.number, receipt, page_crcs })
+    }
+
+    /// The CRCs of a part's pages in the origin. If those are cut differently, it reads the part.
+    async fn page_crcs(&self, plan: &PartPlan, progress: &Progress) -> Result<Vec<u32>, PartError> {
+        if !plan.is_sliced {
+            return Ok(plan.pages.iter().map(|copies| copies.holders[0].1.content.payload_crc).collect());
+        }
+        let mut crcs = PageCrcs::default();
+        for (index, copies) in (0..).zip(&plan.pages) {
+            let bytes = self.load(copies.clone()).await.ok_or(PartError::PageUnavailable(index))?;
+            progress.sent_bytes.fetch_add(bytes.len() as u64, Ordering::Relaxed);
+            crcs.add(&bytes);
+        }
+        Ok(crcs.finish(plan.bytes()).expect("the slices were checked"))
     }
 
     /// Reads the only part of a small object at the pace of an upload. `None` unless the holders supply its bytes.

@@ -9,6 +9,7 @@ use super::{
     staging::Stager,
 };
 use crate::origins::{
+    checksums,
     failure::{timed_out, unavailable},
     messages,
     metrics::{self, Operation, PartInFlight},
@@ -31,11 +32,13 @@ impl Stager {
         // The throttle slows uploads down in favour of reads. It is off for as long as an urgent call runs.
         let _lifted = if request.urgent { Some(self.throttle.lift()) } else { None };
         let commit = required("commit", request.commit)?;
+        let replaced = commit.target.as_ref().and_then(|target| target.replaced_version.clone());
         let (id, upload) = messages::new_upload(commit.target)?;
         let length = upload.layout.length();
         if length > SINGLE_REQUEST_BYTES_MAX {
             return Err(Refusal::malformed("length", format_args!("at most {SINGLE_REQUEST_BYTES_MAX}"), length));
         }
+        let key = upload.key.clone();
         let Ok(plan) = self.sources.plan((id, upload), 0, request.pages)? else {
             return Ok(Change::Failed(no_page()).into());
         };
@@ -48,7 +51,13 @@ impl Stager {
             never = self.throttle.watch() => never,
             sent = self.send_whole(&namespace, plan, OriginTime(commit.not_after_ms), deadline) => sent,
         };
-        Ok(sent.unwrap_or_else(|error| Change::Failed(error).into()))
+        let reply = sent.unwrap_or_else(|error| Change::Failed(error).into());
+        if replaced.is_some()
+            && let Ok(origin) = namespace.client.get(deadline).await
+        {
+            checksums::remove_after(&reply.change, &**origin, &key, replaced, deadline).await;
+        }
+        Ok(reply)
     }
 
     /// Fails if the request was not sent.

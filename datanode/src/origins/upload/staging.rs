@@ -85,10 +85,11 @@ impl Stager {
         let _lifted = if request.urgent { Some(self.throttle.lift()) } else { None };
         let target = messages::upload(request.target)?;
         let namespace = namespaces.get(target.0, deadline).await?;
-        let plan = match self.sources.plan(target, request.number, request.pages)? {
+        let mut plan = match self.sources.plan(target, request.number, request.pages)? {
             Ok(plan) => plan,
             Err(error) => return Ok(failed(error)),
         };
+        plan.receipt = Some(request.receipt).filter(|receipt| !receipt.is_empty());
         let id = (namespace.scope, plan.upload.key.clone(), plan.upload.version, plan.upload.id.clone(), plan.number);
         let part = self.join(&id, namespace, plan);
         if let Ok(outcome) = timeout_at(deadline, part.clone()).await {
@@ -126,7 +127,7 @@ impl Stager {
     }
 
     async fn run(self: Arc<Self>, namespace: Arc<Namespace>, plan: PartPlan) -> Outcome {
-        let number = plan.number;
+        let is_staged = plan.receipt.is_some();
         let bytes = plan.bytes();
         let Some(_permits) = self.admit(&namespace, bytes, Instant::now() + QUEUE_TIMEOUT).await else {
             metrics::deferred();
@@ -139,10 +140,11 @@ impl Stager {
             staged = self.supervise(&namespace, plan) => staged,
         };
         match staged {
-            Ok(receipt) => {
+            Ok(part) if is_staged => Outcome::Staged(part),
+            Ok(part) => {
                 metrics::requested(Operation::Stage, None);
                 metrics::uploaded(bytes);
-                Outcome::Staged(v1::StagedPart { number, receipt })
+                Outcome::Staged(part)
             }
             Err(error) => {
                 if let PartError::Origin(error) = &error {
@@ -154,7 +156,7 @@ impl Stager {
     }
 
     /// Runs the part on the background threads for as long as it makes progress.
-    async fn supervise(&self, namespace: &Namespace, plan: PartPlan) -> Result<String, PartError> {
+    async fn supervise(&self, namespace: &Namespace, plan: PartPlan) -> Result<v1::StagedPart, PartError> {
         let fault = |why: String| PartError::Origin(unavailable(why));
         let origin = namespace.upload_client.get(Instant::now() + STALL_INTERVAL).await.map_err(PartError::Origin)?;
         let pace = Pace { namespace: Arc::clone(&namespace.limiter), node: Arc::clone(&self.throttle) };

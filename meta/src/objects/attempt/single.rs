@@ -46,7 +46,7 @@ impl<I: AttemptIo> Attempt<'_, I> {
 
     /// Sends the request on the condition that `head` calls for.
     pub(super) async fn put_after(&self, head: &Head, layout: Layout) -> Result<Phase, Stop> {
-        let target = v1::UploadTarget { replaces: head.replaces(), ..target(&head.record) };
+        let target = head.replacing(target(&head.record));
         self.put(target, layout, head.node, head.seen.origin_ms).await
     }
 

@@ -41,7 +41,9 @@ use tokio::{
 /// An origin is down after a check that takes longer, or fails. This fits into one attempt of a client.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
-/// The most running checks of an origin that is down. Otherwise their waiting calls limit them.
+/// The most running checks of an origin. A check outlives its call, so the limits on calls do not bound them.
+const RUNNING_MAX: usize = 512;
+/// The same while it is down.
 const RUNNING_DOWN_MAX: usize = 16;
 /// The schedule keeps at least this many ended checks, and at most twice as many. A forgotten one is repeated early.
 const REMEMBERED: usize = 1 << 17;
@@ -74,11 +76,13 @@ impl ObjectsService {
         let Revalidations { schedule, tasks } = &self.revalidations;
         let now = Instant::now();
         let mut awaited = Vec::new();
+        let mut lacks_room = false;
         for record in records {
             let version = record.id.version;
             let begun = schedule.lock().begin(namespace, version, period, now);
             awaited.extend(schedule.lock().awaited(namespace, version, now));
-            let Some(done) = begun else { continue };
+            lacks_room |= begun.is_err();
+            let Ok(Some(done)) = begun else { continue };
             let (origins, replica, schedule) =
                 (Arc::clone(&self.origins), Arc::clone(&shard.hosted), Arc::clone(schedule));
             let mut tasks = tasks.lock();
@@ -99,7 +103,7 @@ impl ObjectsService {
         let until = deadline - deadline.saturating_duration_since(now) / 8;
         let checked = timeout_at(until, join_all(awaited.into_iter().map(wait))).await;
         let why = "the origin has not yet confirmed that the object is current";
-        checked.map(drop).map_err(|_| refusals::not_ready(why, refusals::RETRY))
+        if checked.is_err() || lacks_room { Err(refusals::not_ready(why, refusals::RETRY)) } else { Ok(()) }
     }
 }
 
@@ -119,12 +123,12 @@ async fn check(origins: &Origins, replica: &Hosted<Shard>, record: &ObjectRecord
     Some(took)
 }
 
-/// Whether `found` is not what the upload of `record` created. A change of the ETag alone keeps the object.
+/// Whether `found` may differ from what the upload of `record` created. A change of the ETag alone keeps the pages.
 fn is_replaced(record: &ObjectRecord, found: v1::OriginObject) -> bool {
     let version = found.version.and_then(|version| Version::try_from(version).ok());
     record.manifest.as_ref().is_some_and(|own| {
-        found.etag != own.etag
-            && (version, found.checksum, found.length) != (Some(record.id.version), own.checksum, own.length)
+        let is_other = (version, found.checksum, found.length) != (Some(record.id.version), own.checksum, own.length);
+        found.etag != own.etag && (is_other || found.is_rewritten)
     })
 }
 
@@ -145,27 +149,33 @@ struct Check {
     done: watch::Receiver<()>,
 }
 
+/// A check is due, but too many are running. The client repeats its call.
+#[derive(Debug)]
+struct NoRoom;
+
 impl Schedule {
-    /// Begins a check if one is due and there is room. The caller drops the result after [`Self::end`].
+    /// Begins a check if one is due. The caller drops the result after [`Self::end`].
     fn begin(
         &mut self,
         namespace: NamespaceId,
         version: Version,
         period: Duration,
         now: Instant,
-    ) -> Option<watch::Sender<()>> {
+    ) -> Result<Option<watch::Sender<()>>, NoRoom> {
         let last = self.recent.get(&(namespace, version)).or_else(|| self.older.get(&(namespace, version)));
         if last.is_some_and(|began| now.saturating_duration_since(*began) < period) {
-            return None;
+            return Ok(None);
         }
-        let limit = if self.down.contains(&namespace) { RUNNING_DOWN_MAX } else { usize::MAX };
         let running = self.running.entry(namespace).or_default();
-        if running.len() >= limit || running.contains_key(&version) {
-            return None;
+        if running.contains_key(&version) || self.down.contains(&namespace) && running.len() >= RUNNING_DOWN_MAX {
+            return Ok(None);
+        }
+        if running.len() >= RUNNING_MAX {
+            return Err(NoRoom);
         }
         let (sender, done) = watch::channel(());
         running.insert(version, Check { began: now, done });
-        Some(sender)
+        Ok(Some(sender))
     }
 
     /// The running check that a stat waits for.
@@ -193,6 +203,7 @@ impl Schedule {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use quarry_wire::version::HybridClock;
 
     const NAMESPACE: NamespaceId = NamespaceId(1);
     const PERIOD: Duration = Duration::from_secs(5);
@@ -202,13 +213,26 @@ mod tests {
         let (mut schedule, version, mut now) = (Schedule::default(), Version::default(), Instant::now());
         // Each check is awaited if the one before it was answered in time.
         for (is_awaited, took) in [(true, Some(2 * WAIT_MAX)), (false, None), (false, Some(WAIT_MAX)), (true, None)] {
-            assert!(schedule.begin(NAMESPACE, version, PERIOD, now).is_some());
-            assert!(schedule.begin(NAMESPACE, version, Duration::ZERO, now).is_none(), "one check is running");
+            assert!(schedule.begin(NAMESPACE, version, PERIOD, now).unwrap().is_some());
+            assert!(schedule.begin(NAMESPACE, version, Duration::ZERO, now).unwrap().is_none(), "one check is running");
             assert_eq!(schedule.awaited(NAMESPACE, version, now).is_some(), is_awaited);
             assert!(schedule.awaited(NAMESPACE, version, now + WAIT_MAX).is_none());
             schedule.end(NAMESPACE, version, took);
-            assert!(schedule.begin(NAMESPACE, version, PERIOD, now + PERIOD / 2).is_none());
+            assert!(schedule.begin(NAMESPACE, version, PERIOD, now + PERIOD / 2).unwrap().is_none());
             now += PERIOD;
         }
+    }
+
+    #[test]
+    fn a_call_that_finds_no_room_is_repeated_unless_the_origin_is_down() {
+        let (mut schedule, now) = (Schedule::default(), Instant::now());
+        let version = |number: usize| Version { clock: HybridClock(number as u64), ..Version::default() };
+        let begin = |schedule: &mut Schedule, number| schedule.begin(NAMESPACE, version(number), PERIOD, now);
+        assert!((0..RUNNING_MAX).all(|number| matches!(begin(&mut schedule, number), Ok(Some(_)))));
+        assert!(begin(&mut schedule, RUNNING_MAX).is_err());
+        schedule.end(NAMESPACE, version(0), Some(Duration::ZERO));
+        assert!(matches!(begin(&mut schedule, RUNNING_MAX), Ok(Some(_))));
+        schedule.end(NAMESPACE, version(1), None);
+        assert!(matches!(begin(&mut schedule, RUNNING_MAX + 1), Ok(None)));
     }
 }

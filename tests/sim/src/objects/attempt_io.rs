@@ -199,7 +199,7 @@ impl StagedUploadIo for SimIo {
         _: Layout,
         target: &v1::UploadTarget,
         receipts: BTreeMap<u32, String>,
-    ) -> Result<Option<Vec<String>>, OriginError> {
+    ) -> Result<Option<Vec<v1::StagedPart>>, OriginError> {
         if receipts.is_empty() {
             let upload = self.upload(target);
             let bytes = self.page()?;
@@ -208,7 +208,7 @@ impl StagedUploadIo for SimIo {
             }
             self.link.write(move |origin| origin.stage(&upload, bytes)).await?;
         }
-        Ok(Some(vec![String::new()]))
+        Ok(Some(vec![v1::StagedPart::default()]))
     }
 
     fn clear_progress(&self) {}

@@ -134,13 +134,14 @@ impl Origin<'_> {
     /// Reads one page of the object with this `etag`, or at least a `range` of it, and verifies length and CRC.
     pub(crate) async fn read(
         self,
-        key: &ObjectKey,
+        stat: &ObjectStat,
         etag: &str,
         layout: Layout,
         page: u32,
         range: Option<&Range<u64>>,
         limit: TimeLimit,
     ) -> Result<PageBytes, ObjectError> {
+        let key = &stat.key;
         let request = &v1::ReadOriginRequest {
             namespace: self.namespace.0,
             key: key_bytes(key),
@@ -148,6 +149,7 @@ impl Origin<'_> {
             length: layout.length(),
             page,
             options: None,
+            is_foreign: stat.version.is_none(),
         };
         let Range { start, end } = layout.page(page);
         let deadline = &Deadline::moving(limit);
@@ -158,6 +160,9 @@ impl Origin<'_> {
             match read.read_from(node).await {
                 Err(Miss::Origin(failure)) if failure.kind() == Kind::Changed => {
                     Err(Miss::Final(ObjectError::Changed { key: key.clone() }))
+                }
+                Err(Miss::Origin(failure)) if failure.kind() == Kind::Damaged => {
+                    Err(Miss::Final(ObjectError::Corrupt { key: key.clone(), what: failure.why }))
                 }
                 result => result,
             }

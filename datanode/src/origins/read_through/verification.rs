@@ -1,0 +1,205 @@
+//! Knows the CRC that a page from an origin must have.
+//!
+//! The node asks the origin itself which version an ETag is, so it also verifies for clients of 0.5.0. Only an object of
+//! several pages needs that, because a client compares a single page with the object's checksum.
+//!
+//! An object of an earlier release has no page checksums. The node that is asked for its first page *scans* it in the
+//! background, one page at a time, and stores them for all nodes.
+
+use super::{flights::Flights, lru::Lru, page_cache::PageId};
+use crate::origins::{
+    failure::{OriginCallError, send},
+    metrics::{self, Operation},
+    namespaces::{Namespace, Scope},
+    requests::check_writable,
+};
+use parking_lot::Mutex;
+use quarry_origin::{FailureKind, OriginError, PageChecksums, Stored};
+use quarry_wire::object::{ObjectKey, PAGE_PAYLOAD_BYTES};
+use std::{
+    sync::{Arc, Weak},
+    time::Duration,
+};
+use tokio::{sync::Semaphore, time::Instant};
+
+const BYTES_MAX: u64 = 16 << 20;
+/// Covers the longest key and the index.
+const ENTRY_BYTES: u64 = 1 << 10;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// After this long, the node looks again for checksums that another node may have stored.
+const MISSING_FOR: Duration = Duration::from_secs(10);
+/// The most scans that wait. Further objects are scanned after a later read.
+const SCANS_MAX: usize = 4096;
+
+/// An object under one ETag.
+type Revision = (Scope, ObjectKey, String);
+
+#[derive(Clone)]
+enum Known {
+    /// Quarry did not upload it, or it has one page.
+    NoChecksums,
+    Checksums(Arc<PageChecksums>),
+    Missing {
+        object: Arc<Stored>,
+        at: Instant,
+    },
+    Scanning,
+    /// A scan has found another checksum, but cannot tell the page.
+    Damaged,
+}
+
+/// The page checksums of the objects that were read last.
+pub(super) struct Verifier {
+    known: Mutex<Lru<Revision, Known>>,
+    lookups: Flights<Revision, Known>,
+    waiting_scans: Arc<Semaphore>,
+    running_scan: Semaphore,
+}
+
+impl Default for Verifier {
+    fn default() -> Self {
+        Self {
+            known: Mutex::default(),
+            lookups: Flights::default(),
+            waiting_scans: Arc::new(Semaphore::new(SCANS_MAX)),
+            running_scan: Semaphore::new(1),
+        }
+    }
+}
+
+impl Verifier {
+    /// Fails if a scan has found the page's object damaged. The page may have been cached before that.
+    pub(super) fn check_object(&self, page: &PageId) -> Result<(), OriginError> {
+        if !matches!(self.known.lock().get(&revision(page)), Some(Known::Damaged)) {
+            return Ok(());
+        }
+        Err(damaged("its bytes in the origin do not match the checksum of its upload".to_owned()))
+    }
+
+    /// The CRC that the upload has recorded for `page`, if any.
+    pub(super) async fn expected(
+        self: &Arc<Self>,
+        namespace: &Arc<Namespace>,
+        page: &PageId,
+        is_foreign: bool,
+    ) -> Result<Option<u32>, OriginCallError> {
+        if is_foreign || page.offset == 0 && page.bytes < PAGE_PAYLOAD_BYTES {
+            return Ok(None);
+        }
+        let id = revision(page);
+        let cached = self.known.lock().get(&id).cloned();
+        let is_stale = |known: &Known| matches!(known, Known::Missing { at, .. } if at.elapsed() >= MISSING_FOR);
+        let known = if let Some(known) = cached.filter(|known| !is_stale(known)) {
+            known
+        } else {
+            let look_up = Arc::clone(self).look_up(Arc::clone(namespace), id.clone());
+            let deadline = Instant::now() + REQUEST_TIMEOUT;
+            self.lookups.join(id.clone(), |running| *running == id, look_up, deadline).await.0?
+        };
+        match known {
+            Known::Checksums(checksums) => return Ok(checksums.of(page.offset..page.offset + page.bytes)),
+            Known::Missing { object, .. } if page.offset == 0 && namespace.uploads() => {
+                self.start_scan(namespace, id, object);
+            }
+            Known::NoChecksums | Known::Missing { .. } | Known::Scanning | Known::Damaged => {}
+        }
+        Ok(None)
+    }
+
+    async fn look_up(self: Arc<Self>, namespace: Arc<Namespace>, id: Revision) -> Result<Known, OriginCallError> {
+        let (_, key, etag) = &id;
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
+        let origin = namespace.client.get(deadline).await?;
+        let head = send(Operation::Head, deadline, origin.head(key)).await?;
+        let Some(object) = head.object.filter(|object| object.etag == *etag) else {
+            return Err(OriginError { kind: FailureKind::Changed, why: format!("{key} has changed or is gone") }.into());
+        };
+        let known = if object.uploaded_as.is_none() || object.length <= PAGE_PAYLOAD_BYTES {
+            Known::NoChecksums
+        } else {
+            match send(Operation::Checksums, deadline, PageChecksums::load(&**origin, key, &object)).await {
+                Ok(Some(checksums)) => Known::Checksums(Arc::new(checksums)),
+                Err(error) if error.kind == FailureKind::Unavailable => return Err(error.into()),
+                // Without the right to list, S3 denies the read of a missing file.
+                Ok(None) | Err(_) => Known::Missing { object: Arc::new(object), at: Instant::now() },
+            }
+        };
+        self.record(id, known.clone());
+        Ok(known)
+    }
+
+    fn record(&self, id: Revision, known: Known) {
+        let bytes = match &known {
+            Known::Checksums(checksums) => checksums.bytes(),
+            Known::Missing { object, .. } => object.metadata.bytes() as u64,
+            Known::NoChecksums | Known::Scanning | Known::Damaged => 0,
+        };
+        let mut all = self.known.lock();
+        let bytes = ENTRY_BYTES + id.2.len() as u64 + bytes;
+        all.insert(id, known, bytes);
+        all.shrink_to(BYTES_MAX);
+    }
+
+    fn start_scan(self: &Arc<Self>, namespace: &Arc<Namespace>, id: Revision, object: Arc<Stored>) {
+        let Ok(place) = Arc::clone(&self.waiting_scans).try_acquire_owned() else { return };
+        self.record(id.clone(), Known::Scanning);
+        let (verifier, namespace) = (Arc::clone(self), Arc::downgrade(namespace));
+        tokio::spawn(async move {
+            let _permits = (place, verifier.running_scan.acquire().await);
+            match scan(&namespace, &id.1, &object).await {
+                Ok(Some(checksums)) => verifier.record(id, Known::Checksums(Arc::new(checksums))),
+                Ok(None) => {
+                    tracing::warn!(namespace = %id.0.1, key = %id.1, "object is damaged in the origin");
+                    verifier.record(id, Known::Damaged);
+                }
+                Err(_) => drop(verifier.known.lock().remove(&id)),
+            }
+        });
+    }
+}
+
+/// Computes and stores the checksums of `object`. `None` if it is damaged. Ends early if its namespace does.
+async fn scan(
+    namespace: &Weak<Namespace>,
+    key: &ObjectKey,
+    object: &Stored,
+) -> Result<Option<PageChecksums>, OriginCallError> {
+    let deadline = || Instant::now() + REQUEST_TIMEOUT;
+    let ended = || OriginError { kind: FailureKind::Changed, why: "the namespace has changed".to_owned() };
+    let origin = {
+        let namespace = namespace.upgrade().ok_or_else(ended)?;
+        let origin = Arc::clone(namespace.client.get(deadline()).await?);
+        // Without that right, every node would scan again after each restart.
+        check_writable(&namespace, &origin, deadline()).await?;
+        origin
+    };
+    let read = |page| async {
+        namespace.upgrade().ok_or_else(ended)?;
+        let bytes = send(Operation::Read, deadline(), origin.read(key, &object.etag, page)).await?;
+        metrics::read(bytes.len() as u64);
+        Ok(bytes)
+    };
+    let checksums = PageChecksums::scan(object, None, read).await?;
+    if let Some((checksums, (version, _))) = checksums.as_ref().zip(object.uploaded_as) {
+        send(Operation::Checksums, deadline(), checksums.store(&*origin, key, version)).await?;
+    }
+    Ok(checksums)
+}
+
+/// Fails unless `found` is the `expected` CRC of `page`.
+pub(super) fn check_page(page: &PageId, expected: Option<u32>, found: u32) -> Result<(), OriginError> {
+    let Some(expected) = expected.filter(|expected| *expected != found) else { return Ok(()) };
+    let PageId { scope, key, offset, bytes, .. } = page;
+    tracing::warn!(namespace = %scope.1, %key, offset, bytes, "object is damaged in the origin");
+    Err(damaged(format!(
+        "its {bytes} bytes from offset {offset} have the checksum {found:08x} in the origin, not {expected:08x}"
+    )))
+}
+
+const fn damaged(why: String) -> OriginError {
+    OriginError { kind: FailureKind::Damaged, why }
+}
+
+fn revision(page: &PageId) -> Revision {
+    (page.scope, page.key.clone(), page.etag.clone())
+}

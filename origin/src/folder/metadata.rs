@@ -1,0 +1,93 @@
+//! The text of an object's metadata file, and which file it describes. No I/O.
+//!
+//! ```text
+//! ETAG
+//! VERSION
+//! CHECKSUM
+//! CONTENT TYPE
+//! NAME=VALUE               for each pair of the user
+//! quarry-md5=MD5-LENGTH    if the writer stated one
+//! ```
+//! An ETag is `INODE-SECONDS.NANOSECONDS-SIZE`. A copy of the folder changes the inodes, and possibly the times.
+
+use crate::{
+    Stored, Upload,
+    common::{crc_text, stated_md5, uploaded_as, version_text},
+};
+use quarry_wire::object::Metadata;
+
+/// Starts the line with the MD5. Its name is reserved, so no release takes it for a pair of the user.
+const MD5: &str = "quarry-md5=";
+
+/// How a file relates to the one that a metadata file was written for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Relation {
+    /// It is that file, or a copy with its time. Other bytes are then damage, which reads detect.
+    Same,
+    /// It has the size but not the time, so only its content can tell.
+    SameSize,
+    Other,
+}
+
+pub(super) fn encode(upload: &Upload, etag: &str) -> String {
+    let version = version_text(upload.version);
+    let checksum = crc_text(upload.checksum.0);
+    let text = format!("{etag}\n{version}\n{checksum}\n{}\n", upload.content_type);
+    let mut text = upload.metadata.iter().fold(text, |text, (name, value)| text + name + "=" + value + "\n");
+    if let Some(md5) = upload.md5_text() {
+        text.extend([MD5, &md5, "\n"]);
+    }
+    text
+}
+
+/// `file` with the metadata of `text`.
+pub(super) fn apply(text: &str, file: Stored) -> Stored {
+    let [_, version, checksum, content_type, ref pairs @ ..] = text.lines().collect::<Vec<_>>()[..] else {
+        return file;
+    };
+    let uploaded_as = uploaded_as(version, checksum);
+    Stored {
+        uploaded_as,
+        // An upload takes the file's time from the version.
+        is_rewritten: uploaded_as.zip(file.modified).is_some_and(|((version, _), at)| at.0 != version.clock.wall_ms()),
+        md5: pairs.iter().find_map(|pair| stated_md5(pair.strip_prefix(MD5)?, file.length)),
+        content_type: content_type.to_owned(),
+        metadata: Metadata::of_foreign(pairs.iter().filter_map(|pair| pair.split_once('='))),
+        ..file
+    }
+}
+
+/// `text` for a file with this `etag` and the same CRC. The MD5 is dropped, because equal CRCs do not prove it.
+pub(super) fn rebind(text: &str, etag: &str) -> String {
+    let lines = text.lines().enumerate().skip(1).filter(|(at, line)| *at < 4 || !line.starts_with(MD5));
+    lines.fold(format!("{etag}\n"), |text, (_, line)| text + line + "\n")
+}
+
+pub(super) fn relation(text: &str, etag: &str) -> Relation {
+    let recorded = text.lines().next().unwrap_or_default();
+    match (time_and_size(recorded), time_and_size(etag)) {
+        _ if recorded == etag => Relation::Same,
+        // On a file system with whole seconds, another file can have the same time by chance.
+        (Some(then), Some(now)) if then == now && !now.0.ends_with(".0") => Relation::Same,
+        (Some((_, then)), Some((_, now))) if then == now => Relation::SameSize,
+        _ => Relation::Other,
+    }
+}
+
+fn time_and_size(etag: &str) -> Option<(&str, &str)> {
+    etag.split_once('-')?.1.rsplit_once('-')
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_copy_is_the_same_file_only_with_an_exact_time() {
+        use Relation::{Other, Same, SameSize};
+        let found = ["1-a.7-5", "2-a.7-5", "1-b.7-5", "1-a.7-6"].map(|etag| relation("1-a.7-5\nrest", etag));
+        assert_eq!(found, [Same, Same, SameSize, Other]);
+        assert_eq!(["1-a.0-5", "2-a.0-5"].map(|etag| relation("1-a.0-5\nrest", etag)), [Same, SameSize]);
+        assert_eq!(relation("", "1-a.7-5"), Other);
+    }
+}
