@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 
+from losses.accidents import draw_accidents, play_accidents
 from losses.draws import draw
 from losses.driver import local_cluster, play
 from losses.oracle import Finding
@@ -41,12 +42,30 @@ def search(cluster: tuple[Any, ...], seeds: range) -> tuple[list[str], Counter[s
     return findings, counts
 
 
+def search_accidents(first: int) -> tuple[list[str], Counter[str]]:
+    """Like `search`. One worker plays these histories, so no new cluster can take the ports of a stopped one."""
+    findings, counts = [], Counter()
+    deadline = time.monotonic() + SECONDS
+    while time.monotonic() < deadline:
+        seed = first + counts["histories of accidents"]
+        steps = draw_accidents(seed)
+        counts.update(["histories of accidents", *(f"accidents: {name}" for name, *_ in steps)])
+        try:
+            play_accidents(steps, f"QUARRY_SEED={seed} -k accidents")
+        except Finding as finding:
+            print(f"\n{finding}", flush=True)
+            findings.append(str(finding))
+    return findings, counts
+
+
 @pytest.mark.timeout(SECONDS + 10 * TIMEOUT)
 def test_no_history_breaks_a_rule(tmp_path: Path) -> None:
     first = int(os.environ.get("QUARRY_SEED") or random.SystemRandom().getrandbits(32))
     print(f"searching for {SECONDS:.0f} s from seed {first}", flush=True)
-    with local_cluster(tmp_path) as cluster, multiprocessing.get_context("spawn").Pool(_WORKERS) as pool:
+    with local_cluster(tmp_path) as cluster, multiprocessing.get_context("spawn").Pool(_WORKERS + 1) as pool:
+        accidents = pool.apply_async(search_accidents, [first])
         results = pool.starmap(search, [(cluster, range(first + it, 2**63, _WORKERS)) for it in range(_WORKERS)])
+        results.append(accidents.get())
     for name, count in sorted(sum((counts for _, counts in results), Counter()).items()):
         print(f"{count:7} {name}")
     if findings := sorted(" ".join(it.splitlines()[:2]) for found, _ in results for it in found):

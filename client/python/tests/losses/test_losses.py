@@ -8,6 +8,7 @@ import pytest
 
 import quarry_store as qs
 from gateway.s3_rig import call, own_gateway
+from losses.accidents import draw_accidents, play_accidents
 from losses.actions import (
     Clear,
     Copy,
@@ -28,6 +29,7 @@ from losses.draws import History, draw
 from losses.driver import play
 from losses.regressions import REGRESSIONS
 from losses.world import TIMEOUT, TIMEOUT_IN_OUTAGE, CommandError, Site, Space, World
+from quarry_store._objects.reader import PAGE_BYTES
 
 _SEEDS = [int(os.environ["QUARRY_SEED"])] if os.environ.get("QUARRY_SEED") else [1, 13, 237, 348]
 
@@ -40,6 +42,13 @@ def test_no_drawn_history_breaks_a_rule(site: Site, seed: int) -> None:
 @pytest.mark.parametrize("name", REGRESSIONS)
 def test_an_earlier_finding_stays_mended(site: Site, name: str) -> None:
     play(site, REGRESSIONS[name])
+
+
+def test_no_accidents_in_the_origin_break_a_rule() -> None:
+    """Restores take too long for the gate, where `tests/durable/restores.rs` has them."""
+    steps = [("put", "a", PAGE_BYTES + 1, "ttl"), ("move", "-r", "running")]
+    steps += [("flip", "a", 0.5), ("move", "-a", "cleared")]
+    play_accidents(draw_accidents(_SEEDS[0]) if os.environ.get("QUARRY_SEED") else steps)
 
 
 def test_deletes_during_an_outage_claim_nothing_about_the_origin(site: Site) -> None:
