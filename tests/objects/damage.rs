@@ -65,11 +65,17 @@ async fn a_range_of_a_damaged_page_fails_until_it_is_mended_and_the_other_pages_
     let site = rig.site(Backend::Folder).await;
     site.put("plain", TWO_PARTS).await;
     put_in_parts(&site, "parts").await;
+    site.put("small", SMALL).await;
+    site.assert_uploads("small", SMALL).await;
     for key in ["plain", "parts"] {
         site.assert_uploads(key, TWO_PARTS).await;
     }
     site.forget().await;
 
+    flip(&site.store.path("small"), 99);
+    assert_fails!(read(&site, "small", SMALL, 0..9).await, ObjectError::Corrupt { .. });
+    flip(&site.store.path("small"), 99);
+    read(&site, "small", SMALL, 0..SMALL).await.unwrap();
     for key in ["plain", "parts"] {
         for page in [2, 4] {
             flip(&site.store.path(key), page * PAGE + 99);

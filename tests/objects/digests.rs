@@ -65,7 +65,7 @@ async fn every_put_keeps_its_digests_until_an_overwrite(rig: &Rig) {
 async fn an_object_that_is_replaced_or_removed_in_the_origin_has_no_digests(rig: &Rig) {
     let site =
         rig.site_with(Backend::Folder, |spec| spec.quota_bytes(8 * PAGE as u64).revalidate_after(Duration::ZERO)).await;
-    let keys = ["kept", "replaced", "removed"];
+    let keys = ["kept", "moved", "replaced", "removed"];
     let objects = site.objects.with_options(ObjectOptions::new().wait_for_origin(PATIENCE));
     try_join_all(keys.map(|key| objects.put_with(key, content(key, SMALL), digests(1)))).await.unwrap();
     for number in 0..4 {
@@ -76,8 +76,12 @@ async fn an_object_that_is_replaced_or_removed_in_the_origin_has_no_digests(rig:
     }
     site.store.put("replaced", content("other", SMALL)).await;
     site.store.remove("removed").await;
+    let moved = site.store.path("moved");
+    let modified = moved.metadata().unwrap().modified().unwrap();
+    site.store.put("moved", content("moved", SMALL)).await;
+    std::fs::File::open(moved).unwrap().set_modified(modified).unwrap();
     for key in keys {
-        let expected = if key == "kept" { digests(1) } else { Digests::new() };
+        let expected = if matches!(key, "kept" | "moved") { digests(1) } else { Digests::new() };
         assert_eq!([site.stat(key).await.digests, listed(&site, key).await.digests], [expected.clone(), expected]);
     }
 }

@@ -218,9 +218,12 @@ impl ObjectStat {
     }
 
     /// Drops the digests of an object without pages, unless `in_origin` is what its upload created. Another program
-    /// may have replaced it there, even under a copy of its metadata.
+    /// may have replaced it there, even under a copy of its metadata. A moved file has another ETag, but keeps the time of
+    /// its version.
     pub(crate) fn confirm_digests(&mut self, in_origin: Option<&Self>) {
-        if !self.cached && in_origin.is_none_or(|it| (&it.etag, it.length) != (&self.etag, self.length)) {
+        let is_moved = |it: &Self| it.is_same_object(self) && it.modified == self.modified;
+        let is_uploaded = |it: &Self| (&it.etag, it.length) == (&self.etag, self.length) || is_moved(it);
+        if !self.cached && !in_origin.is_some_and(is_uploaded) {
             self.digests = Digests::new();
         }
     }

@@ -244,6 +244,7 @@ impl Node {
             etag,
             length: object.length,
             page,
+            is_foreign: object.version.is_none(),
             ..Default::default()
         };
         let parts = self.client().read_origin(call(request)).await.unwrap().into_inner();

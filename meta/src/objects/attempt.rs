@@ -224,7 +224,7 @@ impl<I: AttemptIo> Attempt<'_, I> {
     async fn commit(&self, head: &Head, target: v1::UploadTarget, parts: Vec<v1::StagedPart>) -> Result<Phase, Stop> {
         let request = OriginRequest::Commit { upload_id: target.upload_id.clone() };
         let not_after_ms = self.rules.not_after_ms(head.seen.origin_ms);
-        // An object of one page needs no page checksums, and a data node of 0.5.0 reports none.
+        // An object of one page needs no page checksums, and a data node of 0.5.0 reports none for a multipart object.
         let has_crcs = target.length > PAGE_PAYLOAD_BYTES && parts.iter().all(|part| !part.page_crcs.is_empty());
         let page_crcs =
             if has_crcs { parts.iter().flat_map(|part| &part.page_crcs).copied().collect() } else { Vec::new() };

@@ -134,17 +134,37 @@ impl Staging<'_> {
         }
     }
 
-    /// Stages a part, or gets the CRCs of one that has a `receipt`. Without those CRCs the upload still goes on, because
-    /// the origin may by now have the only copy of that part.
+    /// Stages a part unless it has a `receipt`, and adds the CRCs of its pages in the origin.
     async fn complete(
         &self,
         target: &v1::UploadTarget,
         number: u32,
         receipt: Option<&String>,
     ) -> Result<v1::StagedPart, OriginError> {
-        let Some(receipt) = receipt else { return self.stage(target, number, "").await };
-        let part = self.stage(target, number, receipt).await;
-        Ok(part.unwrap_or_else(|_| v1::StagedPart { number, receipt: receipt.clone(), page_crcs: Vec::new() }))
+        let known = self.known_crcs(number);
+        let staged = |receipt: &String| v1::StagedPart { number, receipt: receipt.clone(), page_crcs: Vec::new() };
+        let part = match receipt {
+            None => self.stage(target, number, "").await?,
+            Some(receipt) if known.is_some() => staged(receipt),
+            Some(receipt) => match self.stage(target, number, receipt).await {
+                // The origin has the only copy, so an upload without page checksums is the lesser harm.
+                Err(failure) if failure.cause == Cause::PageLost => staged(receipt),
+                result => result?,
+            },
+        };
+        Ok(v1::StagedPart { page_crcs: known.unwrap_or(part.page_crcs), ..part })
+    }
+
+    /// The CRCs of a part's pages from the catalog. `None` for a multipart object, whose pages are cut differently.
+    fn known_crcs(&self, part: u32) -> Option<Vec<u32>> {
+        self.shard.hosted.read(|state| {
+            if state.multipart_pages(self.id).is_some() {
+                return None;
+            }
+            let no_nodes = BTreeSet::new();
+            let pages = state.locate_pages(self.id, self.layout.part(part), &no_nodes);
+            pages.map(|page| Some(page?.content.payload_crc)).collect()
+        })
     }
 
     /// Sends the call for one part to the best holder, or else to the others.

@@ -111,12 +111,10 @@ impl Origins for Gateway {
     }
 
     async fn stage_part(&self, request: Request<v1::StagePartRequest>) -> Reply<v1::StagePartReply> {
-        let (store, v1::StagePartRequest { target, number, urgent, receipt, .. }) =
-            (&mut *self.0.lock(), request.into_inner());
+        let (store, v1::StagePartRequest { target, number, urgent, .. }) = (&mut *self.0.lock(), request.into_inner());
         store.urgent = Some(urgent);
         let outcome = match store.uploads.get_mut(&target.unwrap().upload_id) {
             None => stage_part_reply::Outcome::Failure(failure(Kind::PartsMissing)),
-            Some(_) if !receipt.is_empty() => stage_part_reply::Outcome::Staged(part(number)),
             Some(_) if store.parts_allowed.is_some_and(|it| number >= it) => {
                 stage_part_reply::Outcome::RetryAfterMs(20)
             }

@@ -48,6 +48,8 @@ def test_no_accidents_in_the_origin_break_a_rule() -> None:
     """Restores take too long for the gate, where `tests/durable/restores.rs` has them."""
     steps = [("put", "a", PAGE_BYTES + 1, "ttl"), ("move", "-r", "running")]
     steps += [("flip", "a", 0.5), ("move", "-a", "cleared")]
+    steps += [("mend",), ("put", "b", 5000, "whole"), ("flip", "b", 0.5), ("clear",), ("read", "python"), ("mend",)]
+    steps += [("read", "python")]
     play_accidents(draw_accidents(_SEEDS[0]) if os.environ.get("QUARRY_SEED") else steps)
 
 

@@ -60,11 +60,6 @@ pub(super) async fn read_from_origin(
         let page = layout.page(number);
         let wanted = bytes.start.max(page.start) - page.start..bytes.end.min(page.end) - page.start;
         let found = objects.origin().read(stat, etag, layout, number, Some(&wanted), limit).await?;
-        // The data node verifies only objects of several pages.
-        if layout.pages() == 1 && stat.checksum != Some(found.page_crc) {
-            let what = "its bytes in the origin do not match the checksum of its upload".to_owned();
-            return Err(ObjectError::Corrupt { key: stat.key.clone(), what });
-        }
         all.extend_from_slice(&found.bytes[found.indices(&wanted)]);
     }
     Ok(PageBytes { page_crc: checksum::of(&all), bytes: all.into(), offset: 0, page_bytes })

@@ -5,7 +5,7 @@ use super::{
     flights::Flights,
     metadata::{MetadataCache, MissMark, Requested},
     page_cache::{PageCache, PageId},
-    verification::{Verifier, check_page},
+    verification::{Stated, Verifier, check_page},
 };
 use crate::{
     calls::refusals,
@@ -188,7 +188,8 @@ impl ReadThrough {
         let queue = if self.pages.find(&id).is_some() { &self.cache_budget } else { &namespace.read_share };
         let queued = QueuedRead::new(Arc::clone(&queue.activity), &options, deadline);
 
-        let read = Arc::clone(self).deliver(namespace, id, request.is_foreign, plan, queued.clone());
+        let stated = Stated { is_foreign: request.is_foreign, page_crc: request.page_crc };
+        let read = Arc::clone(self).deliver(namespace, id, stated, plan, queued.clone());
         let notice = v1::OriginPagePart { queued: true, ..Default::default() };
         queued.reply(Box::pin(read), notice, || timed_out().into(), failed_part).await
     }
@@ -197,7 +198,7 @@ impl ReadThrough {
         self: Arc<Self>,
         namespace: Arc<Namespace>,
         id: PageId,
-        is_foreign: bool,
+        stated: Stated,
         plan: ReadPlan,
         queued: QueuedRead,
     ) -> Result<PageStream, OriginCallError> {
@@ -216,7 +217,7 @@ impl ReadThrough {
             }
         }
 
-        let load = Arc::clone(&self).load(namespace, id.clone(), is_foreign);
+        let load = Arc::clone(&self).load(namespace, id.clone(), stated);
         let (page, is_shared) = self.loads.join(id.clone(), |running| *running == id, load, queued.end).await;
         if is_shared {
             metrics::page_lookup(Lookup::Shared);
@@ -241,7 +242,7 @@ impl ReadThrough {
         self: Arc<Self>,
         namespace: Arc<Namespace>,
         id: PageId,
-        is_foreign: bool,
+        stated: Stated,
     ) -> Result<LoadedPage, OriginCallError> {
         if let Some(page) = self.load_cached(&id).await? {
             self.cache_budget.activity.record();
@@ -249,7 +250,7 @@ impl ReadThrough {
             return Ok(page);
         }
         metrics::page_lookup(Lookup::Miss);
-        let page = self.fetch(&namespace, &id, is_foreign).await?;
+        let page = self.fetch(&namespace, &id, stated).await?;
         let cache = Arc::clone(&self.pages);
         let stored = page.clone();
         let write = spawn_blocking(move || {
@@ -279,14 +280,14 @@ impl ReadThrough {
         &self,
         namespace: &Arc<Namespace>,
         id: &PageId,
-        is_foreign: bool,
+        stated: Stated,
     ) -> Result<LoadedPage, OriginCallError> {
         let origin = namespace.client.get(Instant::now() + QUEUE_TIMEOUT).await?;
         let share = self.take_room(&namespace.read_share, id).await?;
         let permit = self.take_room(&self.origin_budget, id).await?;
         let read = origin.read(&id.key, &id.etag, id.offset..id.offset + id.bytes);
         let read = send(Operation::Read, Instant::now() + REQUEST_TIMEOUT, read).err_into();
-        let fetched = try_join(read, self.verifier.expected(namespace, id, is_foreign)).await;
+        let fetched = try_join(read, self.verifier.expected(namespace, id, stated)).await;
         let (bytes, expected) = fetched.inspect_err(|error| {
             if matches!(error, OriginCallError::Origin(OriginError { kind: FailureKind::Changed, .. })) {
                 self.metadata.lock().changed(&(id.scope, id.key.clone()), &id.etag);

@@ -1,7 +1,7 @@
 //! Knows the CRC that a page from an origin must have.
 //!
-//! The node asks the origin itself which version an ETag is, so it also verifies for clients of 0.5.0. Only an object of
-//! several pages needs that, because a client compares a single page with the object's checksum.
+//! For an object of several pages, the node asks the origin which version an ETag is, so it also verifies for clients of
+//! 0.5.0. The CRC of a single page comes with the request. Every client compares that one itself too.
 //!
 //! An object of an earlier release has no page checksums. The node that is asked for its first page *scans* it in the
 //! background, one page at a time, and stores them for all nodes.
@@ -33,6 +33,15 @@ const SCANS_MAX: usize = 4096;
 
 /// An object under one ETag.
 type Revision = (Scope, ObjectKey, String);
+
+/// What a caller says about the object, which saves requests to the origin.
+#[derive(Clone, Copy)]
+pub(super) struct Stated {
+    /// Whether another program has written it.
+    pub(super) is_foreign: bool,
+    /// The CRC of its only page.
+    pub(super) page_crc: Option<u32>,
+}
 
 #[derive(Clone)]
 enum Known {
@@ -81,10 +90,10 @@ impl Verifier {
         self: &Arc<Self>,
         namespace: &Arc<Namespace>,
         page: &PageId,
-        is_foreign: bool,
+        stated: Stated,
     ) -> Result<Option<u32>, OriginCallError> {
-        if is_foreign || page.offset == 0 && page.bytes < PAGE_PAYLOAD_BYTES {
-            return Ok(None);
+        if stated.is_foreign || stated.page_crc.is_some() || page.offset == 0 && page.bytes < PAGE_PAYLOAD_BYTES {
+            return Ok(stated.page_crc);
         }
         let id = revision(page);
         let cached = self.known.lock().get(&id).cloned();

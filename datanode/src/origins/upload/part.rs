@@ -210,15 +210,17 @@ impl PageSources {
             })?
         };
         let sent = mem::take(&mut *sent.lock()).finish(plan.bytes());
-        let page_crcs = if let Some(crcs) = sent { crcs } else { self.page_crcs(&plan, &progress).await? };
+        let page_crcs = match sent {
+            Some(crcs) => crcs,
+            None if plan.is_sliced => self.read_crcs(&plan, &progress).await?,
+            // The leader knows them.
+            None => Vec::new(),
+        };
         Ok(v1::StagedPart { number: plan.number, receipt, page_crcs })
     }
 
-    /// The CRCs of a part's pages in the origin. If those are cut differently, it reads the part.
-    async fn page_crcs(&self, plan: &PartPlan, progress: &Progress) -> Result<Vec<u32>, PartError> {
-        if !plan.is_sliced {
-            return Ok(plan.pages.iter().map(|copies| copies.holders[0].1.content.payload_crc).collect());
-        }
+    /// Reads a part that the origin has already, for the CRCs of its pages there.
+    async fn read_crcs(&self, plan: &PartPlan, progress: &Progress) -> Result<Vec<u32>, PartError> {
         let mut crcs = PageCrcs::default();
         for (index, copies) in (0..).zip(&plan.pages) {
             let bytes = self.load(copies.clone()).await.ok_or(PartError::PageUnavailable(index))?;

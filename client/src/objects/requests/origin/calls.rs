@@ -150,6 +150,7 @@ impl Origin<'_> {
             page,
             options: None,
             is_foreign: stat.version.is_none(),
+            page_crc: if layout.pages() == 1 { stat.checksum } else { None },
         };
         let Range { start, end } = layout.page(page);
         let deadline = &Deadline::moving(limit);
