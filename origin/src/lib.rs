@@ -18,7 +18,7 @@ mod settings;
 pub use api::*;
 pub use check::{Step, check, has_objects};
 pub use folder::identity::{Expected, FolderReport};
-pub use page_checksums::PageChecksums;
+pub use page_checksums::{ChecksumFile, PageChecksums};
 pub use settings::Settings;
 
 use quarry_wire::object::{OriginKind, OriginUrl};

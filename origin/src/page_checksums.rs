@@ -3,6 +3,7 @@
 //! ```text
 //! name  = .quarry/checksums/XX/HASH-VERSION    HASH: SHA-256 of the key; XX: its first two digits
 //! bytes = "quarry page checksums 1\n" ‖ the CRC-32C of each page (4, little-endian)
+//!       | "quarry damaged object 1\n" ‖ the ETag under which a scan has found another checksum
 //! ```
 //! The CRCs must add up to the checksum in the object's metadata, so the file needs no checksum of its own. An object of
 //! one page has no file.
@@ -18,6 +19,7 @@ use std::ops::Range;
 
 pub(crate) const FOLDER: &str = ".quarry/checksums/";
 const HEADER: &[u8] = b"quarry page checksums 1\n";
+const DAMAGE_HEADER: &str = "quarry damaged object 1\n";
 /// Exceeds the file of the largest object.
 pub(crate) const FILE_BYTES_MAX: u64 = 2 << 20;
 
@@ -26,6 +28,17 @@ pub(crate) const FILE_BYTES_MAX: u64 = 2 << 20;
 pub struct PageChecksums {
     layout: Layout,
     crcs: Vec<u32>,
+}
+
+/// What the hidden file says about an object.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum ChecksumFile {
+    /// These are its checksums.
+    Valid(PageChecksums),
+    /// It had no page checksums, and a scan has found it damaged.
+    ReportsDamage,
+    /// The file is missing or damaged itself.
+    Missing,
 }
 
 impl PageChecksums {
@@ -57,16 +70,28 @@ impl PageChecksums {
         size_of_val(&self.crcs[..]) as u64
     }
 
-    /// Reads the file of `object`. `None` if it is missing or damaged.
+    /// Reads the file of `object`.
     ///
     /// # Errors
     /// The failure of the request.
-    pub async fn load(origin: &dyn Origin, key: &ObjectKey, object: &Stored) -> Result<Option<Self>, OriginError> {
+    pub async fn load(origin: &dyn Origin, key: &ObjectKey, object: &Stored) -> Result<ChecksumFile, OriginError> {
         let Some(((version, checksum), layout)) = object.uploaded_as.zip(Layout::new(object.length)) else {
-            return Ok(None);
+            return Ok(ChecksumFile::Missing);
         };
-        let file = origin.read_hidden(&name(key, version)).await?;
-        Ok(file.and_then(|file| Self::decode(layout, checksum, &file)))
+        let file = origin.read_hidden(&name(key, version)).await?.unwrap_or_default();
+        if file == damage_report(object) {
+            return Ok(ChecksumFile::ReportsDamage);
+        }
+        Ok(Self::decode(layout, checksum, &file).map_or(ChecksumFile::Missing, ChecksumFile::Valid))
+    }
+
+    /// Tells all nodes that a scan has found `object` damaged. A file with another ETag is scanned again.
+    ///
+    /// # Errors
+    /// The failure of the request.
+    pub async fn report_damage(origin: &dyn Origin, key: &ObjectKey, object: &Stored) -> Result<(), OriginError> {
+        let Some((version, _)) = object.uploaded_as else { return Ok(()) };
+        origin.write_hidden(&name(key, version), damage_report(object).into()).await
     }
 
     /// Writes the file. All writers of one version write the same bytes, so the order of their requests is irrelevant.
@@ -117,6 +142,10 @@ impl PageChecksums {
         let (crcs, []) = file.strip_prefix(HEADER)?.as_chunks() else { return None };
         Self::new(layout, checksum, crcs.iter().copied().map(u32::from_le_bytes).collect())
     }
+}
+
+fn damage_report(object: &Stored) -> String {
+    format!("{DAMAGE_HEADER}{}", object.etag)
 }
 
 fn name(key: &ObjectKey, version: Version) -> String {

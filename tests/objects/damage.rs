@@ -15,7 +15,7 @@ use std::{
     os::unix::fs::FileExt as _,
     path::{Path, PathBuf},
     process::Command,
-    time::Duration,
+    time::{Duration, UNIX_EPOCH},
 };
 
 const LENGTH: usize = 2 * PAGE + SMALL;
@@ -141,9 +141,10 @@ async fn an_upload_that_resumes_stores_the_checksums_without_staging_again() {
 #[tokio::test]
 async fn an_object_without_usable_checksums_gets_them_after_a_read_unless_it_is_damaged() {
     let rig = Rig::shared().await;
-    let site = rig.site(Backend::Folder).await;
-    site.put("damaged", LENGTH).await;
-    site.assert_uploads("damaged", LENGTH).await;
+    let site = rig.site_with(Backend::Folder, always_asks).await;
+    let read_damaged = async |page: usize| read(&site, "damaged", TWO_PARTS, page * PAGE..page * PAGE + 9).await;
+    site.put("damaged", TWO_PARTS).await;
+    site.assert_uploads("damaged", TWO_PARTS).await;
     fs::remove_file(&checksum_files(&site)[0]).unwrap();
     flip(&site.store.path("damaged"), LENGTH - 1);
     site.put("intact", LENGTH).await;
@@ -155,9 +156,20 @@ async fn an_object_without_usable_checksums_gets_them_after_a_read_unless_it_is_
 
     read(&site, "intact", LENGTH, 0..9).await.unwrap();
     eventually(PATIENCE, "the file is mended", async || (fs::read(file).unwrap() == written).then_some(())).await;
-    let failure = eventually(PATIENCE, "the scan ends", async || read(&site, "damaged", LENGTH, 0..9).await.err());
-    assert!(matches!(failure.await, ObjectError::Corrupt { .. }));
-    assert_eq!(checksum_files(&site).len(), 1);
+    // The nodes share the pages, and cache the later ones before the first starts the scan.
+    for page in (0..5).rev() {
+        drop(read_damaged(page).await);
+    }
+    for page in 0..5 {
+        let failure = eventually(PATIENCE, "the node knows the damage", async || read_damaged(page).await.err());
+        assert!(matches!(failure.await, ObjectError::Corrupt { .. }));
+    }
+
+    let path = site.store.path("damaged");
+    let modified = path.metadata().unwrap().modified().unwrap();
+    site.store.put("damaged", content("damaged", TWO_PARTS)).await;
+    File::open(path).unwrap().set_modified(modified).unwrap();
+    site.assert_reads("damaged", TWO_PARTS).await;
 }
 
 #[tokio::test]
@@ -194,6 +206,10 @@ async fn a_moved_folder_keeps_its_records_and_its_damage_stays_an_error() {
     }
     copy("-a");
     for (key, length) in objects {
+        // As `tar` does.
+        let file = File::open(site.store.path(key)).unwrap();
+        let seconds = file.metadata().unwrap().modified().unwrap().duration_since(UNIX_EPOCH).unwrap().as_secs();
+        file.set_modified(UNIX_EPOCH + Duration::from_secs(seconds)).unwrap();
         assert_fails!(read(&site, key, length, length - 1..length).await, ObjectError::Corrupt { .. });
         delete_from_origin(&site, key).await;
         site.assert_gone(key).await;

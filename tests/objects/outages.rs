@@ -3,7 +3,7 @@
 use crate::{
     proxy::Step,
     rig::{Rig, Setup},
-    site::{ONE_PART, PATIENCE, SMALL, assert_fails, content},
+    site::{ONE_PART, PATIENCE, SMALL, assert_fails, content, wait_for_error},
     store::{Backend, Cloud},
 };
 use futures::future::join_all;
@@ -69,7 +69,9 @@ async fn a_put_during_an_outage_keeps_its_pages_beyond_its_hold_and_a_clash_beco
         }
         // A condition of the caller needs the origin's answer, even once the outage is known.
         let claiming = site.objects.with_options(ObjectOptions::new().if_absent().timeout(Duration::from_secs(2)));
-        assert!(claiming.put("claim", "ours").await.unwrap_err().is_retryable());
+        let is_outage =
+            |error: &_| matches!(error, ObjectError::Origin(it) if it.kind == OriginFailureKind::Unavailable);
+        wait_for_error("the claim fails for the outage", async || claiming.put("claim", "ours").await, is_outage).await;
         site.objects.with_options(ObjectOptions::new().create_once()).put("save", "ours").await.unwrap();
 
         site.store.set_down(false);
@@ -77,6 +79,12 @@ async fn a_put_during_an_outage_keeps_its_pages_beyond_its_hold_and_a_clash_beco
         site.wait_for("taken", UploadState::Conflict).await;
         site.assert_reads("taken", SMALL).await;
         assert_eq!(site.store.get("taken").await.unwrap(), "theirs");
+
+        // A put that is never uploaded checks its condition too.
+        site.store.put("claim", "theirs").await;
+        let local = site.objects.with_options(ObjectOptions::new().if_absent().upload(UploadMode::Never));
+        assert_fails!(local.put("claim", "ours").await, ObjectError::Exists { .. });
+        local.put("unclaimed", "ours").await.unwrap();
     };
     join_all(Backend::CLOUDS.map(check)).await;
 }

@@ -30,7 +30,7 @@ impl<'a> Given<'a> {
             return Ok(());
         }
         let (name, differences) = (self.namespace, self.differences.join(", "));
-        let remedy = "leave the setting out, change it with set_namespace, or choose another name";
+        let remedy = "leave the setting out, or choose another name; set_namespace changes some settings";
         Err(Exception::new(Kind::AlreadyExists, format!("the namespace {name:?} exists, but {differences}: {remedy}")))
     }
 }

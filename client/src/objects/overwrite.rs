@@ -59,8 +59,8 @@ impl Objects {
         }
     }
 
-    /// Checks the condition of a multipart upload that is about to publish the version `own`. The shard cannot check it
-    /// against an object that only the origin has.
+    /// Checks the condition of the put of version `own` against an object that only the origin has. The shard's leader
+    /// does so only when it opens a put that may be uploaded.
     pub(super) async fn check_origin_only(&self, key: &ObjectKey, own: Version) -> Result<(), ObjectError> {
         let ObjectOptions { if_absent, if_version, needs_check, .. } = *self.options;
         if if_version.is_none() && !needs_check && !(if_absent && self.overwrites()) {

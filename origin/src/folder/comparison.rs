@@ -7,7 +7,7 @@ use super::{
     dir::Result,
     operations::{Folder, Sharing},
 };
-use crate::{FailureKind, Origin as _, PageChecksums, Stored};
+use crate::{ChecksumFile, FailureKind, Origin as _, PageChecksums, Stored};
 use parking_lot::Mutex;
 use quarry_wire::object::ObjectKey;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -66,7 +66,10 @@ impl Folder {
     }
 
     async fn compare(&self, key: ObjectKey, recorded: Stored) -> Result<bool> {
-        let expected = PageChecksums::load(self, &key, &recorded).await?;
+        let expected = match PageChecksums::load(self, &key, &recorded).await? {
+            ChecksumFile::Valid(checksums) => Some(checksums),
+            ChecksumFile::ReportsDamage | ChecksumFile::Missing => None,
+        };
         let read = |page| async {
             let _turn = self.comparisons.reads.acquire().await;
             self.read(&key, &recorded.etag, page).await

@@ -11,10 +11,11 @@
 //! An ETag is `INODE-SECONDS.NANOSECONDS-SIZE`. A copy of the folder changes the inodes, and possibly the times.
 
 use crate::{
-    Stored, Upload,
+    OriginTime, Stored, Upload,
     common::{crc_text, stated_md5, uploaded_as, version_text},
 };
-use quarry_wire::object::Metadata;
+use quarry_wire::{object::Metadata, version::Version};
+use std::time::Duration;
 
 /// Starts the line with the MD5. Its name is reserved, so no release takes it for a pair of the user.
 const MD5: &str = "quarry-md5=";
@@ -48,13 +49,18 @@ pub(super) fn apply(text: &str, file: Stored) -> Stored {
     let uploaded_as = uploaded_as(version, checksum);
     Stored {
         uploaded_as,
-        // An upload takes the file's time from the version.
-        is_rewritten: uploaded_as.zip(file.modified).is_some_and(|((version, _), at)| at.0 != version.clock.wall_ms()),
+        is_rewritten: uploaded_as.zip(file.modified).is_some_and(|((version, _), at)| !is_time_of(version, at)),
         md5: pairs.iter().find_map(|pair| stated_md5(pair.strip_prefix(MD5)?, file.length)),
         content_type: content_type.to_owned(),
         metadata: Metadata::of_foreign(pairs.iter().filter_map(|pair| pair.split_once('='))),
         ..file
     }
+}
+
+/// An upload takes the file's time from the version.
+fn is_time_of(version: Version, time: OriginTime) -> bool {
+    let wall_ms = version.clock.wall_ms();
+    [wall_ms, wall_ms / 1_000 * 1_000].contains(&time.0)
 }
 
 /// `text` for a file with this `etag` and the same CRC. The MD5 is dropped, because equal CRCs do not prove it.
@@ -67,15 +73,24 @@ pub(super) fn relation(text: &str, etag: &str) -> Relation {
     let recorded = text.lines().next().unwrap_or_default();
     match (time_and_size(recorded), time_and_size(etag)) {
         _ if recorded == etag => Relation::Same,
-        // On a file system with whole seconds, another file can have the same time by chance.
-        (Some(then), Some(now)) if then == now && !now.0.ends_with(".0") => Relation::Same,
-        (Some((_, then)), Some((_, now))) if then == now => Relation::SameSize,
+        (Some((then, size)), Some((now, found))) if size == found && is_kept(then, now) => Relation::Same,
+        (Some((_, size)), Some((_, found))) if size == found => Relation::SameSize,
         _ => Relation::Other,
     }
 }
 
-fn time_and_size(etag: &str) -> Option<(&str, &str)> {
-    etag.split_once('-')?.1.rsplit_once('-')
+/// Whether the time `now` is a copy of `then`. `tar` and some file systems drop its last digits.
+fn is_kept(then: Duration, now: Duration) -> bool {
+    // If the first file system had whole seconds, another file can have the same time by chance.
+    let cut = |unit| Duration::new(then.as_secs(), then.subsec_nanos() / unit * unit);
+    then.subsec_nanos() != 0 && [1, 100, 1_000, 1_000_000, 1_000_000_000].map(cut).contains(&now)
+}
+
+fn time_and_size(etag: &str) -> Option<(Duration, &str)> {
+    let (time, size) = etag.split_once('-')?.1.rsplit_once('-')?;
+    let (seconds, nanos) = time.split_once('.')?;
+    let nanos = u32::from_str_radix(nanos, 16).ok().filter(|nanos| *nanos < 1_000_000_000)?;
+    Some((Duration::new(u64::from_str_radix(seconds, 16).ok()?, nanos), size))
 }
 
 #[cfg(test)]
@@ -83,10 +98,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_copy_is_the_same_file_only_with_an_exact_time() {
+    fn a_copy_is_the_same_file_only_with_its_time() {
         use Relation::{Other, Same, SameSize};
-        let found = ["1-a.7-5", "2-a.7-5", "1-b.7-5", "1-a.7-6"].map(|etag| relation("1-a.7-5\nrest", etag));
-        assert_eq!(found, [Same, Same, SameSize, Other]);
+        let found = ["1-a.7-5", "2-a.7-5", "2-a.0-5", "2-a.6-5", "1-b.7-5", "1-a.7-6"]
+            .map(|etag| relation("1-a.7-5\nrest", etag));
+        assert_eq!(found, [Same, Same, Same, SameSize, SameSize, Other]);
         assert_eq!(["1-a.0-5", "2-a.0-5"].map(|etag| relation("1-a.0-5\nrest", etag)), [Same, SameSize]);
         assert_eq!(relation("", "1-a.7-5"), Other);
     }

@@ -68,6 +68,13 @@ impl PutSession {
         let writer = &objects.shared.writer;
         let limit = objects.limit()?;
         let mut session = Self { shards: objects.shards(), key, version: writer.next_version() };
+        let policy = objects.policy();
+        if options.needs_check
+            && policy.origin.is_some()
+            && options.upload.unwrap_or(policy.upload) == UploadMode::Never
+        {
+            Box::pin(objects.check_origin_only(&session.key, session.version)).await?;
+        }
         let mut has_recovered = false;
         loop {
             let opened = session.open(options, &objects.namespace.outage, limit).await;

@@ -181,7 +181,7 @@ impl ReadThrough {
         let scope = namespace.scope;
         let etag = request.etag;
         let id = PageId { scope, key: key.clone(), etag: etag.clone(), offset, bytes };
-        self.verifier.check_object(&id)?;
+        self.verifier.check_object(&namespace, &id).await?;
         let page = PageKey::Origin { scope, key, etag, offset, bytes };
         let plan = self.staging.plan((NamespaceId(request.namespace), host), page, &options, deadline).await?;
         // Hits of the cache say nothing about a queue for the origin.

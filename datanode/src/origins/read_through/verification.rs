@@ -4,7 +4,7 @@
 //! 0.5.0. The CRC of a single page comes with the request. Every client compares that one itself too.
 //!
 //! An object of an earlier release has no page checksums. The node that is asked for its first page *scans* it in the
-//! background, one page at a time, and stores them for all nodes.
+//! background, one page at a time, and stores the result for all nodes.
 
 use super::{flights::Flights, lru::Lru, page_cache::PageId};
 use crate::origins::{
@@ -13,8 +13,9 @@ use crate::origins::{
     namespaces::{Namespace, Scope},
     requests::check_writable,
 };
+use futures::FutureExt as _;
 use parking_lot::Mutex;
-use quarry_origin::{FailureKind, OriginError, PageChecksums, Stored};
+use quarry_origin::{ChecksumFile, FailureKind, OriginError, PageChecksums, Stored};
 use quarry_wire::object::{ObjectKey, PAGE_PAYLOAD_BYTES};
 use std::{
     sync::{Arc, Weak},
@@ -26,8 +27,10 @@ const BYTES_MAX: u64 = 16 << 20;
 /// Covers the longest key and the index.
 const ENTRY_BYTES: u64 = 1 << 10;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// After this long, the node looks again for checksums that another node may have stored.
-const MISSING_FOR: Duration = Duration::from_secs(10);
+/// After this long, the node looks again for the result of another node's scan.
+const MISSING_FOR: Duration = Duration::from_secs(2);
+/// How long the read of a cached page waits for that.
+const RECHECK_TIMEOUT: Duration = Duration::from_secs(1);
 /// The most scans that wait. Further objects are scanned after a later read.
 const SCANS_MAX: usize = 4096;
 
@@ -78,11 +81,21 @@ impl Default for Verifier {
 
 impl Verifier {
     /// Fails if a scan has found the page's object damaged. The page may have been cached before that.
-    pub(super) fn check_object(&self, page: &PageId) -> Result<(), OriginError> {
-        if !matches!(self.known.lock().get(&revision(page)), Some(Known::Damaged)) {
-            return Ok(());
+    pub(super) async fn check_object(
+        self: &Arc<Self>,
+        namespace: &Arc<Namespace>,
+        page: &PageId,
+    ) -> Result<(), OriginError> {
+        let id = revision(page);
+        let mut known = self.known.lock().get(&id).cloned();
+        if let Some(Known::Missing { object, at }) = &known
+            && at.elapsed() >= MISSING_FOR
+        {
+            // During an outage, the other readers do not wait.
+            self.record(id.clone(), Known::Missing { object: Arc::clone(object), at: Instant::now() });
+            known = self.join_lookup(namespace, &id, RECHECK_TIMEOUT).await.ok();
         }
-        Err(damaged("its bytes in the origin do not match the checksum of its upload".to_owned()))
+        if matches!(known, Some(Known::Damaged)) { Err(damaged_somewhere()) } else { Ok(()) }
     }
 
     /// The CRC that the upload has recorded for `page`, if any.
@@ -97,22 +110,27 @@ impl Verifier {
         }
         let id = revision(page);
         let cached = self.known.lock().get(&id).cloned();
-        let is_stale = |known: &Known| matches!(known, Known::Missing { at, .. } if at.elapsed() >= MISSING_FOR);
-        let known = if let Some(known) = cached.filter(|known| !is_stale(known)) {
-            known
-        } else {
-            let look_up = Arc::clone(self).look_up(Arc::clone(namespace), id.clone());
-            let deadline = Instant::now() + REQUEST_TIMEOUT;
-            self.lookups.join(id.clone(), |running| *running == id, look_up, deadline).await.0?
-        };
+        let known =
+            if let Some(known) = cached { known } else { self.join_lookup(namespace, &id, REQUEST_TIMEOUT).await? };
         match known {
             Known::Checksums(checksums) => return Ok(checksums.of(page.offset..page.offset + page.bytes)),
             Known::Missing { object, .. } if page.offset == 0 && namespace.uploads() => {
                 self.start_scan(namespace, id, object);
             }
-            Known::NoChecksums | Known::Missing { .. } | Known::Scanning | Known::Damaged => {}
+            Known::Damaged => return Err(damaged_somewhere().into()),
+            Known::NoChecksums | Known::Missing { .. } | Known::Scanning => {}
         }
         Ok(None)
+    }
+
+    async fn join_lookup(
+        self: &Arc<Self>,
+        namespace: &Arc<Namespace>,
+        id: &Revision,
+        timeout: Duration,
+    ) -> Result<Known, OriginCallError> {
+        let look_up = Arc::clone(self).look_up(Arc::clone(namespace), id.clone());
+        self.lookups.join(id.clone(), |running| running == id, look_up, Instant::now() + timeout).await.0
     }
 
     async fn look_up(self: Arc<Self>, namespace: Arc<Namespace>, id: Revision) -> Result<Known, OriginCallError> {
@@ -127,10 +145,11 @@ impl Verifier {
             Known::NoChecksums
         } else {
             match send(Operation::Checksums, deadline, PageChecksums::load(&**origin, key, &object)).await {
-                Ok(Some(checksums)) => Known::Checksums(Arc::new(checksums)),
+                Ok(ChecksumFile::Valid(checksums)) => Known::Checksums(Arc::new(checksums)),
+                Ok(ChecksumFile::ReportsDamage) => Known::Damaged,
                 Err(error) if error.kind == FailureKind::Unavailable => return Err(error.into()),
                 // Without the right to list, S3 denies the read of a missing file.
-                Ok(None) | Err(_) => Known::Missing { object: Arc::new(object), at: Instant::now() },
+                Ok(ChecksumFile::Missing) | Err(_) => Known::Missing { object: Arc::new(object), at: Instant::now() },
             }
         };
         self.record(id, known.clone());
@@ -189,9 +208,12 @@ async fn scan(
         Ok(bytes)
     };
     let checksums = PageChecksums::scan(object, None, read).await?;
-    if let Some((checksums, (version, _))) = checksums.as_ref().zip(object.uploaded_as) {
-        send(Operation::Checksums, deadline(), checksums.store(&*origin, key, version)).await?;
-    }
+    let stored = match checksums.as_ref().zip(object.uploaded_as) {
+        Some((checksums, (version, _))) => checksums.store(&*origin, key, version).boxed(),
+        None => PageChecksums::report_damage(&*origin, key, object).boxed(),
+    };
+    // This node knows the result either way.
+    let _ = send(Operation::Checksums, deadline(), stored).await;
     Ok(checksums)
 }
 
@@ -203,6 +225,11 @@ pub(super) fn check_page(page: &PageId, expected: Option<u32>, found: u32) -> Re
     Err(damaged(format!(
         "its {bytes} bytes from offset {offset} have the checksum {found:08x} in the origin, not {expected:08x}"
     )))
+}
+
+fn damaged_somewhere() -> OriginError {
+    let why = "its bytes in the origin do not match the checksum of its upload; restore it as a new file, or delete it";
+    damaged(why.to_owned())
 }
 
 const fn damaged(why: String) -> OriginError {

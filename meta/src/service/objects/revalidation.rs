@@ -117,7 +117,7 @@ async fn check(origins: &Origins, replica: &Hosted<Shard>, record: &ObjectRecord
         let evict = ObjectCommand::Evict(vec![id.clone()]);
         // After a failure, the next check tries again.
         if replica.propose(evict.into(), Instant::now() + CHECK_TIMEOUT).await.is_ok() {
-            tracing::info!(namespace = %id.namespace, version = %id.version, "object was replaced in the origin");
+            tracing::info!(namespace = %id.namespace, key = %id.key, version = %id.version, "pages dropped: the object was written anew in the origin");
         }
     }
     Some(took)

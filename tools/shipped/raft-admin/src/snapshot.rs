@@ -238,7 +238,7 @@ pub(crate) fn print_report(
         Format::Text => {
             let kept = report.kept.as_ref().map_or_else(String::new, |kept| format!("\nthe previous folder is kept at {}", kept.display()));
             format!(
-                "{} is node {node} of cluster {} in generation {}: {}, {}, {}; meta nodes: {}{kept}",
+                "{} is node {node} of cluster {} in generation {} or later: {}, {}, {}; meta nodes: {}{kept}",
                 dir.display(),
                 report.cluster,
                 report.generation.0,

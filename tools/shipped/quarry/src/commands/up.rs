@@ -225,11 +225,17 @@ async fn print_text(cluster: &LocalCluster, file: &Path, gateway: Option<&LocalG
         line(gateway.text())?;
     }
     let dir = cluster.dir().display();
-    line(format_args!("Durable values stay in {dir} for the next start, and cache values too once --disk was given."))?;
-    line(format_args!(
-        "Objects are uploaded to {}, unless their namespace names another origin.",
-        cluster.origin_folder().display()
-    ))?;
+    if quarry_daemon::is_in_memory(cluster.dir()) {
+        line(format_args!("{dir} is in memory, so nothing in it outlasts a restart of this machine."))?;
+    } else {
+        line(format_args!(
+            "Durable values stay in {dir} for the next start, and cache values too once --disk was given."
+        ))?;
+        line(format_args!(
+            "Objects are uploaded to {}, unless their namespace names another origin.",
+            cluster.origin_folder().display()
+        ))?;
+    }
     if let Some(file) = master_key_file(cluster) {
         line(format_args!("The nodes encrypt their files with {}; without it, the data is lost.", file.display()))?;
     }
