@@ -164,7 +164,8 @@ async fn repeated_restores_of_one_backup_give_no_number_out_twice() {
     }
     let ids = BTreeSet::from_iter(earlier.iter().map(|(_, values)| values.info().id));
     assert_eq!(ids.len(), 3);
-    assert!(earlier[1].1.put_with("key", "theirs", PutMode::Replace).await.is_err());
+    let refusal = earlier[1].1.put_with("key", "theirs", PutMode::Replace).await.unwrap_err();
+    assert!(format!("{refusal:?}").contains("UnknownNamespace"), "{refusal:?}");
 
     crash(&mut cluster).await;
     assert_eq!(earlier[2].1.get("key").await.unwrap().unwrap().bytes, "ours");

@@ -173,6 +173,27 @@ async fn an_object_without_usable_checksums_gets_them_after_a_read_unless_it_is_
 }
 
 #[tokio::test]
+async fn a_scan_outlasts_a_server_error() {
+    let rig = Rig::shared().await;
+    let site = rig.site(Backend::S3).await;
+    site.put("key", PAGE + 1).await;
+    site.wait_for("key", UploadState::Uploaded).await;
+    let name = site.store.names(Step::Commit, ".quarry/checksums/").remove(0);
+    site.store.remove(&name).await;
+    site.forget().await;
+
+    // The first request is the reader's, and the second the scan's.
+    let [of_reader, of_scan] = [Step::Read; 2].map(|step| site.store.trap(step, "key"));
+    let faults = async {
+        let (first, second) = (of_reader.sprung().await, of_scan.sprung().await);
+        second.fail(503, "SlowDown");
+        first.release().await;
+    };
+    tokio::join!(faults, read(&site, "key", PAGE + 1, 0..9)).1.unwrap();
+    eventually(PATIENCE, "the scan has stored the checksums", async || site.store.get(&name).await).await;
+}
+
+#[tokio::test]
 async fn a_moved_folder_keeps_its_records_and_its_damage_stays_an_error() {
     let rig = Setup::default().start().await;
     let site = rig.site_with(Backend::Folder, always_asks).await;

@@ -16,12 +16,19 @@ use crate::origins::{
 use futures::FutureExt as _;
 use parking_lot::Mutex;
 use quarry_origin::{ChecksumFile, FailureKind, OriginError, PageChecksums, Stored};
-use quarry_wire::object::{ObjectKey, PAGE_PAYLOAD_BYTES};
+use quarry_wire::{
+    backoff::Backoff,
+    object::{ObjectKey, PAGE_PAYLOAD_BYTES},
+};
 use std::{
+    ops::Range,
     sync::{Arc, Weak},
     time::Duration,
 };
-use tokio::{sync::Semaphore, time::Instant};
+use tokio::{
+    sync::Semaphore,
+    time::{Instant, sleep},
+};
 
 const BYTES_MAX: u64 = 16 << 20;
 /// Covers the longest key and the index.
@@ -31,6 +38,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const MISSING_FOR: Duration = Duration::from_secs(2);
 /// How long the read of a cached page waits for that.
 const RECHECK_TIMEOUT: Duration = Duration::from_secs(1);
+/// One server error must not end a scan of thousands of pages.
+const SCAN_RETRIES: u32 = 5;
+const SCAN_RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(8));
 /// The most scans that wait. Further objects are scanned after a later read.
 const SCANS_MAX: usize = 4096;
 
@@ -94,6 +104,10 @@ impl Verifier {
             // During an outage, the other readers do not wait.
             self.record(id.clone(), Known::Missing { object: Arc::clone(object), at: Instant::now() });
             known = self.join_lookup(namespace, &id, RECHECK_TIMEOUT).await.ok();
+            // An earlier scan may have failed, and the first page is cached by now.
+            if let Some(Known::Missing { object, .. }) = &known {
+                self.scan_if_first(namespace, page, object);
+            }
         }
         if matches!(known, Some(Known::Damaged)) { Err(damaged_somewhere()) } else { Ok(()) }
     }
@@ -114,11 +128,9 @@ impl Verifier {
             if let Some(known) = cached { known } else { self.join_lookup(namespace, &id, REQUEST_TIMEOUT).await? };
         match known {
             Known::Checksums(checksums) => return Ok(checksums.of(page.offset..page.offset + page.bytes)),
-            Known::Missing { object, .. } if page.offset == 0 && namespace.uploads() => {
-                self.start_scan(namespace, id, object);
-            }
+            Known::Missing { object, .. } => self.scan_if_first(namespace, page, &object),
             Known::Damaged => return Err(damaged_somewhere().into()),
-            Known::NoChecksums | Known::Missing { .. } | Known::Scanning => {}
+            Known::NoChecksums | Known::Scanning => {}
         }
         Ok(None)
     }
@@ -168,7 +180,12 @@ impl Verifier {
         all.shrink_to(BYTES_MAX);
     }
 
-    fn start_scan(self: &Arc<Self>, namespace: &Arc<Namespace>, id: Revision, object: Arc<Stored>) {
+    /// Starts a scan if `page` is the first of `object`. All clients ask the same node for that page.
+    fn scan_if_first(self: &Arc<Self>, namespace: &Arc<Namespace>, page: &PageId, object: &Arc<Stored>) {
+        if page.offset > 0 || !namespace.uploads() {
+            return;
+        }
+        let (id, object) = (revision(page), Arc::clone(object));
         let Ok(place) = Arc::clone(&self.waiting_scans).try_acquire_owned() else { return };
         self.record(id.clone(), Known::Scanning);
         let (verifier, namespace) = (Arc::clone(self), Arc::downgrade(namespace));
@@ -180,7 +197,7 @@ impl Verifier {
                     tracing::warn!(namespace = %id.0.1, key = %id.1, "object is damaged in the origin");
                     verifier.record(id, Known::Damaged);
                 }
-                Err(_) => drop(verifier.known.lock().remove(&id)),
+                Err(_) => verifier.record(id, Known::Missing { object, at: Instant::now() }),
             }
         });
     }
@@ -201,11 +218,20 @@ async fn scan(
         check_writable(&namespace, &origin, deadline()).await?;
         origin
     };
-    let read = |page| async {
-        namespace.upgrade().ok_or_else(ended)?;
-        let bytes = send(Operation::Read, deadline(), origin.read(key, &object.etag, page)).await?;
-        metrics::read(bytes.len() as u64);
-        Ok(bytes)
+    let read = |page: Range<u64>| {
+        let origin = &origin;
+        async move {
+            let mut failures = 0;
+            loop {
+                namespace.upgrade().ok_or_else(ended)?;
+                match send(Operation::Read, deadline(), origin.read(key, &object.etag, page.clone())).await {
+                    Err(error) if error.kind == FailureKind::Unavailable && failures < SCAN_RETRIES => {}
+                    result => return result.inspect(|bytes| metrics::read(bytes.len() as u64)),
+                }
+                sleep(SCAN_RETRY.delay(failures)).await;
+                failures += 1;
+            }
+        }
     };
     let checksums = PageChecksums::scan(object, None, read).await?;
     let stored = match checksums.as_ref().zip(object.uploaded_as) {
