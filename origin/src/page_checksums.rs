@@ -2,8 +2,8 @@
 //!
 //! ```text
 //! name  = .quarry/checksums/XX/HASH-VERSION    HASH: SHA-256 of the key; XX: its first two digits
-//! bytes = "quarry page checksums 1\n" ‖ the CRC-32C of each page (4, little-endian)
-//!       | "quarry damaged object 1\n" ‖ the ETag under which a scan has found another checksum
+//! bytes = "quarry-page-checksums 1\n" ‖ the CRC-32C of each page (4, little-endian)
+//!       | "quarry-damaged-object 1\n" ‖ the ETag under which a scan has found another checksum
 //! ```
 //! The CRCs must add up to the checksum in the object's metadata, so the file needs no checksum of its own. An object of
 //! one page has no file.
@@ -18,8 +18,8 @@ use ring::digest::{SHA256, digest};
 use std::ops::Range;
 
 pub(crate) const FOLDER: &str = ".quarry/checksums/";
-const HEADER: &[u8] = b"quarry page checksums 1\n";
-const DAMAGE_HEADER: &str = "quarry damaged object 1\n";
+const HEADER: &[u8] = b"quarry-page-checksums 1\n";
+const DAMAGE_HEADER: &str = "quarry-damaged-object 1\n";
 /// Exceeds the file of the largest object.
 pub(crate) const FILE_BYTES_MAX: u64 = 2 << 20;
 
@@ -164,7 +164,7 @@ mod tests {
         let checksum = Checksum(0x0403_0201).append(9, 5);
         let checksums = PageChecksums::new(layout, checksum, vec![0x0403_0201, 9]).unwrap();
         let file = checksums.encode().to_vec();
-        assert_eq!(file, b"quarry page checksums 1\n\x01\x02\x03\x04\x09\0\0\0");
+        assert_eq!(file, b"quarry-page-checksums 1\n\x01\x02\x03\x04\x09\0\0\0");
         assert_eq!([layout.page(1), 0..5].map(|bytes| checksums.of(bytes)), [Some(9), None]);
         assert_eq!(PageChecksums::decode(layout, checksum, &file), Some(checksums));
         for bit in 0..8 * file.len() {

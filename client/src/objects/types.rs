@@ -221,7 +221,7 @@ impl ObjectStat {
     /// may have replaced it there, even under a copy of its metadata. A moved file has another ETag, but keeps the time of
     /// its version.
     pub(crate) fn confirm_digests(&mut self, in_origin: Option<&Self>) {
-        let is_moved = |it: &Self| it.is_same_object(self) && it.modified == self.modified;
+        let is_moved = |it: &Self| it.version.is_some() && it.is_same_object(self) && it.modified == self.modified;
         let is_uploaded = |it: &Self| (&it.etag, it.length) == (&self.etag, self.length) || is_moved(it);
         if !self.cached && !in_origin.is_some_and(is_uploaded) {
             self.digests = Digests::new();

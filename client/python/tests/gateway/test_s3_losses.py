@@ -4,6 +4,7 @@ import base64
 import hashlib
 import http.client
 import io
+import shutil
 from typing import Any
 
 import pytest
@@ -52,21 +53,34 @@ def arrives(gateway: LocalGateway, path: str, span: str | None = None) -> bool:
 HALVES = [f"0-{8 * MIB - 1}", f"{8 * MIB}-{12 * MIB - 1}"]
 
 
+def test_only_the_ranges_with_a_damaged_page_fail(gateway: LocalGateway, damaged: str) -> None:
+    spans = [*HALVES, None, "0-", *HALVES]
+    assert [arrives(gateway, damaged, span) for span in spans] == [False, True, False, False, False, True]
+
+
+@pytest.fixture
+def damaged_and_old(cluster: LocalCluster, client: Client, bucket: str, damaged: str) -> str:
+    """The same without page checksums, as 0.5.0 uploaded it. Its namespace uploads nothing, so no node scans it."""
+    shutil.rmtree(cluster.origin_folder / bucket / ".quarry/checksums")
+    client.delete_namespace(bucket)
+    return f"/{client.create_objects(f'{bucket}-old', origin=f'folder://{bucket}', upload='never').name}/key"
+
+
 @pytest.mark.parametrize("spans", [HALVES, HALVES[::-1]])
-def test_the_last_range_of_a_damaged_file_fails_each_time(
-    spans: list[str], gateway: LocalGateway, damaged: str
+def test_the_last_range_of_an_old_damaged_file_fails_each_time(
+    spans: list[str], gateway: LocalGateway, damaged_and_old: str
 ) -> None:
-    assert [arrives(gateway, damaged, span) for span in [*spans, spans[1]]] == [True, False, False]
+    assert [arrives(gateway, damaged_and_old, span) for span in [*spans, spans[1]]] == [True, False, False]
 
 
-def test_a_failed_get_of_a_damaged_file_cannot_be_resumed(gateway: LocalGateway, damaged: str) -> None:
-    assert [arrives(gateway, damaged, span) for span in (None, HALVES[1], "0-")] == [False] * 3
+def test_a_failed_get_of_an_old_damaged_file_cannot_be_resumed(gateway: LocalGateway, damaged_and_old: str) -> None:
+    assert [arrives(gateway, damaged_and_old, span) for span in (None, HALVES[1], "0-")] == [False] * 3
 
 
 def test_a_damaged_file_is_not_copied(s3: Any, gateway: LocalGateway, bucket: str, damaged: str) -> None:
     path, source = f"/{bucket}/copy", {"x-amz-copy-source": damaged}
     upload = s3.create_multipart_upload(Bucket=bucket, Key="copy")["UploadId"]
-    for number, status in (1, 200), (2, 500):
+    for number, status in (1, 500), (2, 200):
         part = source | {"x-amz-copy-source-range": f"bytes={HALVES[number - 1]}"}
         assert call(gateway, "PUT", f"{path}?partNumber={number}&uploadId={upload}", part).status == status
     assert call(gateway, "PUT", path, source).status == 500
