@@ -23,6 +23,7 @@ class Offer(NamedTuple):
     tensors: dict[str, TensorInfo]
     has_ties_removed: bool
     """Whether a head among them is one of its own. In a state dict, it may be the embedding under a second name."""
+    is_adapter: bool
 
 
 def check_magnitude(weight: Weight, magnitude: float, stored: Any) -> None:
@@ -46,6 +47,20 @@ def check_magnitude(weight: Weight, magnitude: float, stored: Any) -> None:
 def check_not_empty(offer: Offer) -> None:
     if not any(math.prod(it.shape) for it in offer.tensors.values()):
         raise InvalidArgumentError(f"the model is empty: none of its tensors has an element. {_FORCE}")
+
+
+def check_kind(offer: Offer, version: str, *, is_adapter: bool) -> None:
+    """A server follows either a whole model or an adapter."""
+    if offer.is_adapter and not is_adapter:
+        raise InvalidArgumentError(
+            f"version {version} is a whole model, whose servers could not take an adapter: publish the adapter under "
+            "a name of its own, or leave adapter=True out to merge it into the model"
+        )
+    if is_adapter and not offer.is_adapter:
+        raise InvalidArgumentError(
+            f"version {version} is an adapter, whose servers could not take a whole model: pass adapter=True, "
+            "or publish the model under a name of its own"
+        )
 
 
 def check_successor(offer: Offer, version: str, current: dict[str, TensorInfo]) -> None:

@@ -78,7 +78,7 @@ def _used_child(prefix: str, module: Any) -> str | None:
     """The child with which a layer of PEFT computes. `None` for any other module."""
     if not any(it.__module__.startswith("peft.") for it in type(module).__mro__):
         return None
-    if _is_tuner(module):
+    if is_tuner(module):
         return "base_layer."
     if not is_instance(module, "peft.utils.other", "ModulesToSaveWrapper"):
         raise InvalidArgumentError(
@@ -91,12 +91,12 @@ def _used_child(prefix: str, module: Any) -> str | None:
     return f"modules_to_save.{active[0]}."
 
 
-def _is_tuner(module: Any) -> bool:
+def is_tuner(module: Any) -> bool:
     return is_instance(module, "peft.tuners.tuners_utils", "BaseTunerLayer")
 
 
 def _adapters(name: str, tensor: Any, prefix: str, layer: Any, state: Mapping[str, Any]) -> Iterator[Adapter]:
-    if not _is_tuner(layer) or bool(layer.merged) != bool(layer.disable_adapters):
+    if not is_tuner(layer) or bool(layer.merged) != bool(layer.disable_adapters):
         return
 
     def refusal(what: str) -> InvalidArgumentError:

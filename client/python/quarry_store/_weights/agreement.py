@@ -18,6 +18,7 @@ class Call(NamedTuple):
     dtype: Any
     rewind: bool
     force: bool
+    adapter: bool = False
 
 
 class Place(NamedTuple):

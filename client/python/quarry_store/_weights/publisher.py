@@ -10,16 +10,18 @@ from concurrent.futures import Future, wait
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
 from .. import _native
 from .._core.ranks import BackgroundRanks, Ranks, announced
 from ..errors import DeadlineError, InvalidArgumentError, LostError, QuarryError, VersionNotFoundError
-from .accidents import Offer, check_not_empty, check_successor
+from .accidents import Offer, check_kind, check_not_empty, check_successor
+from .active_adapter import ADAPTER_CONFIG, ActiveAdapter
 from .agreement import Call, Replicas, check_calls
-from .contents import contents_of
+from .configurations import configuration_files
+from .contents import Contents, contents_of
 from .slices import Model, TensorInfo
 from .sources import Sources
 from .tensors import DTYPES
@@ -39,6 +41,15 @@ class _Plan:
     """The last version with this plan, which the next one fits without a check."""
 
 
+class _Prepared(NamedTuple):
+    """All that `_send` needs of the model."""
+
+    plan: _Plan
+    buffers: list[memoryview]
+    files: dict[str, bytes]
+    """Only those of the first rank are published."""
+
+
 class Publisher:
     """One rank's side of a model. It keeps the plan and the host memory of its last publish for the next one."""
 
@@ -51,14 +62,13 @@ class Publisher:
 
     def publish(self, weights: _native.Weights, model: Model, call: Call, group: Any) -> dict[str, Any]:
         ranks = Ranks(group)
-        plan, buffers = self._prepare(ranks, model, call, copies_all=False)
-        return _send(ranks, weights, plan, buffers, call)
+        return _send(ranks, weights, self._prepare(ranks, model, call, copies_all=False), call)
 
     def snapshot(self, weights: _native.Weights, model: Model, call: Call, group: Any) -> Callable[[], dict[str, Any]]:
         """Returns the rest of the publish, which needs neither the model nor the trainer's process group."""
-        plan, buffers = self._prepare(Ranks(group), model, call, copies_all=True)
+        prepared = self._prepare(Ranks(group), model, call, copies_all=True)
         self._background_ranks = self._background_ranks or BackgroundRanks(group)
-        return partial(_send, self._background_ranks, weights, plan, buffers, call)
+        return partial(_send, self._background_ranks, weights, prepared, call)
 
     def wait_for_background(self, timeout: float) -> None:
         """Raises the error of the last publish, if a thread has sent it."""
@@ -67,29 +77,31 @@ class Publisher:
                 raise DeadlineError(f"the last publish is still being sent after {timeout:g} s")
             self.background.result()
 
-    def _prepare(self, ranks: Ranks, model: Model, call: Call, *, copies_all: bool) -> tuple[_Plan, list[memoryview]]:
+    def _prepare(self, ranks: Ranks, model: Model, call: Call, *, copies_all: bool) -> _Prepared:
         if self.background is not None and self.background.exception() is not None:
             # The failure may have broken the connections between the ranks.
             self._plan = None
         self.background = None
         _meet(ranks, call)
         sources: Sources
+        files: dict[str, bytes]
 
         def is_planned() -> bool:
-            nonlocal sources
-            sources = Sources(contents_of(model), call.dtype, copies_all=copies_all)
-            return self._plan is not None and self._plan.key == _key(ranks, sources)
+            nonlocal sources, files
+            contents, files = _contents_and_files(model, call)
+            sources = Sources(contents, call.dtype, copies_all=copies_all)
+            return self._plan is not None and self._plan.key == _key(ranks, sources, call)
 
         if not all(ranks.on_each(is_planned)):
             self._plan = self._background_ranks = None
-            self._plan = _agree_on_plan(ranks, sources, is_module=isinstance(model, torch.nn.Module))
+            self._plan = _agree_on_plan(ranks, sources, call, is_module=isinstance(model, torch.nn.Module))
         plan = self._plan
         assert plan is not None
         if not call.force:
             check_not_empty(plan.offer)
         compared = set(plan.replicas.indexes(ranks.rank))
         plan.replicas.check(ranks.on_each(lambda: sources.copy(self._copies, compared, force=call.force)))
-        return plan, sources.buffers(self._copies)
+        return _Prepared(plan, sources.buffers(self._copies), files)
 
 
 def _meet(ranks: Ranks, call: Call) -> None:
@@ -103,11 +115,21 @@ def _meet(ranks: Ranks, call: Call) -> None:
         raise InvalidArgumentError(f"dtype must be a floating-point type of torch, found {call.dtype!r}")
 
 
-def _key(ranks: Ranks, sources: Sources) -> object:
-    return sources.description, sources.places, ranks.group
+def _contents_and_files(model: Model, call: Call) -> tuple[Contents, dict[str, bytes]]:
+    if not call.adapter:
+        contents = contents_of(model)
+        return contents, configuration_files(contents, call.dtype)
+    adapter = ActiveAdapter(model)
+    if not call.force:
+        adapter.check_base()
+    return contents_of(adapter.tensors), {ADAPTER_CONFIG: adapter.config_file()}
 
 
-def _agree_on_plan(ranks: Ranks, sources: Sources, *, is_module: bool) -> _Plan:
+def _key(ranks: Ranks, sources: Sources, call: Call) -> object:
+    return sources.description, sources.places, ranks.group, call.adapter
+
+
+def _agree_on_plan(ranks: Ranks, sources: Sources, call: Call, *, is_module: bool) -> _Plan:
     # Most ranks have the same tensors, whose list is then unpacked only once.
     own = pickle.dumps({it.name: TensorInfo(it.dtype, tuple(it.slice.shape)) for it in sources.stored})
     descriptions, places, lists = zip(*ranks.on_each(lambda: (sources.description, sources.places, own)), strict=True)
@@ -115,10 +137,12 @@ def _agree_on_plan(ranks: Ranks, sources: Sources, *, is_module: bool) -> _Plan:
     if not tensors:
         raise InvalidArgumentError("the model is empty: a version needs at least one tensor")
     native = _native.Plan(list(descriptions), ranks.rank)
-    return _Plan(_key(ranks, sources), native, Replicas(places), Offer(tensors, is_module))
+    return _Plan(_key(ranks, sources, call), native, Replicas(places), Offer(tensors, is_module, call.adapter))
 
 
-def _send(ranks: Ranks, weights: _native.Weights, plan: _Plan, buffers: list[memoryview], call: Call) -> dict[str, Any]:
+def _send(ranks: Ranks, weights: _native.Weights, prepared: _Prepared, call: Call) -> dict[str, Any]:
+    plan, buffers, files = prepared
+
     def begin() -> str:
         # A publish that is refused must not fence the model's trainer.
         if not call.force:
@@ -128,7 +152,7 @@ def _send(ranks: Ranks, weights: _native.Weights, plan: _Plan, buffers: list[mem
     attempt = ranks.on_first(begin)
     try:
         ranks.on_each(lambda: weights.write(attempt, plan.native, ranks.rank, buffers).wait())
-        version = ranks.on_first(lambda: weights.commit(attempt, plan.native).wait())
+        version = ranks.on_first(lambda: weights.commit(attempt, plan.native, files).wait())
     except Exception:
         if ranks.rank == 0:
             # The next publish cleans up if this fails too.
@@ -147,7 +171,7 @@ def _check_fit(weights: _native.Weights, plan: _Plan) -> None:
         _check_fit_with(weights, plan, kept[-1])
     except InvalidArgumentError:
         # The current version may be an accident that no server has taken.
-        served = {version for _, version, _ in weights.servers().wait()}
+        served = {version for _, version, *_ in weights.servers().wait()}
         newest = next((it for it in reversed(kept) if it in served), kept[-1])
         if newest == kept[-1]:
             raise
@@ -162,6 +186,10 @@ def _check_fit_with(weights: _native.Weights, plan: _Plan, version: str) -> None
         return
     try:
         tensors = {name: TensorInfo(DTYPES[dtype], tuple(shape)) for name, dtype, shape in hold.tensors()}
+        is_adapter = ADAPTER_CONFIG in hold.file_names()
     finally:
         hold.release()
-    check_successor(plan.offer, version, tensors)
+    check_kind(plan.offer, version, is_adapter=is_adapter)
+    # Servers load each version of an adapter afresh, so its rank and its layers may change.
+    if not is_adapter:
+        check_successor(plan.offer, version, tensors)

@@ -7,10 +7,11 @@ import torch
 
 from .._core import device
 from ..errors import InvalidArgumentError
+from .active_adapter import ADAPTER_CONFIG, ActiveAdapter
 from .contents import contents_of
 from .slices import Model, Slice, TensorInfo
 from .tensors import Stored, bytes_of, is_wide_float, slices_of
-from .wrappers import is_fsdp1, is_transformers, state_of, without_parallel
+from .wrappers import is_fsdp1, is_transformers, peft_owner, state_of, without_parallel
 
 _PIECE_ELEMENTS = 16 << 20
 
@@ -21,8 +22,11 @@ class Targets(NamedTuple):
     """These share their memory with one of the others, so the version must have equal elements for both."""
 
 
-def targets_of(model: Model, version: str, tensors: Mapping[str, TensorInfo]) -> Targets:
-    named = list(_named_slices(model, tensors))
+def targets_of(
+    model: Model, version: str, tensors: Mapping[str, TensorInfo], adapter_config: bytes | None = None
+) -> Targets:
+    """`adapter_config` is that file of the version, if it has one."""
+    named = list(_named_slices(model, version, tensors, adapter_config))
     for name, _ in named:
         if name not in tensors:
             raise InvalidArgumentError(f"version {version} has no tensor {name!r}")
@@ -53,7 +57,9 @@ def check_tied(target: Stored, spare: Stored) -> None:
         )
 
 
-def _named_slices(model: Model, tensors: Mapping[str, TensorInfo]) -> Iterator[tuple[str, Slice]]:
+def _named_slices(
+    model: Model, version: str, tensors: Mapping[str, TensorInfo], adapter_config: bytes | None
+) -> Iterator[tuple[str, Slice]]:
     if isinstance(model, torch.nn.Module):
         if any(map(is_fsdp1, model.modules())):
             raise InvalidArgumentError(
@@ -65,6 +71,19 @@ def _named_slices(model: Model, tensors: Mapping[str, TensorInfo]) -> Iterator[t
             if {id(it) for name, it in state.items() if name in tensors} == set(map(id, state.values())):
                 yield from ((name, it) for name in state if name in tensors for it in slices_of(name, state[name]))
                 return
+
+        has_adapter = peft_owner(model) is not None
+        if adapter_config is not None and not has_adapter:
+            raise InvalidArgumentError(
+                f"version {version} is an adapter, but this {type(model).__name__} has none: "
+                f"add one with get_peft_model and the version's {ADAPTER_CONFIG}"
+            )
+        # An adapter that was published as a state dict has PEFT's names, but no configuration.
+        if has_adapter and (adapter_config is not None or all(it.startswith("base_model.") for it in tensors)):
+            adapter = ActiveAdapter(model)
+            adapter.check_fillable(version, tensors, adapter_config)
+            yield from ((name, it) for name, own in adapter.tensors.items() for it in slices_of(name, own))
+            return
 
     for weight in contents_of(model).weights:
         if weight.adapters:

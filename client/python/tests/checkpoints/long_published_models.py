@@ -5,6 +5,7 @@ from collections.abc import Iterator
 import pytest
 import torch
 
+import adapted_models
 import limited
 from quarry_store import Client, Weights
 from ranks import Group
@@ -41,6 +42,12 @@ def test_a_publish_equals_the_checkpoint_or_is_refused(
     if (family, setup) == ("multimodal experts", "tensor parallel FSDP2"):
         pytest.skip("Transformers cannot load this family in that placement")
     request.getfixturevalue("four" if setup in ON_FOUR_RANKS else "two").run(check, policy, family, setup)
+
+
+@pytest.mark.parametrize("family", ["tied", "experts", "multimodal"])
+@pytest.mark.parametrize("setup", adapted_models.SETUPS)
+def test_an_adapter_equals_that_of_save_pretrained(two: Group, policy: Weights, family: str, setup: str) -> None:
+    two.run(adapted_models.check, policy, family, setup)
 
 
 @pytest.mark.parametrize("family", FAMILIES)

@@ -1,5 +1,6 @@
 """A version is the model that was trained, or the call is refused. `long_published_models.py` has all cells."""
 
+import importlib
 import logging
 import math
 from collections.abc import Iterator
@@ -29,9 +30,8 @@ def ranks() -> Iterator[Group]:
 
 def call(function: str, *arguments: object) -> None:
     """Only the ranks import Transformers and PEFT, which takes seconds."""
-    import wrapped_models
-
-    getattr(wrapped_models, function)(*arguments)
+    module, _, name = function.rpartition(".")
+    getattr(importlib.import_module(module or "wrapped_models"), name)(*arguments)
 
 
 @pytest.mark.parametrize(
@@ -56,6 +56,29 @@ def test_a_cast_spares_what_the_model_keeps_in_float32(ranks: Group, policy: Wei
     ranks.run(call, "check_cast", policy, "float32 router", torch.bfloat16)
 
 
+@pytest.mark.parametrize("setup", ["LoRA with a trained head in FSDP2", "DoRA in compiled DDP"])
+def test_an_adapter_equals_that_of_save_pretrained_and_fills_another(ranks: Group, policy: Weights, setup: str) -> None:
+    ranks.run(call, "adapted_models.check", policy, "tied", setup)
+
+
+def test_a_wrong_use_of_adapters_is_refused_and_fences_no_trainer(
+    ranks: Group, cluster: LocalCluster, client: Client, models: str
+) -> None:
+    adapter, whole = client.weights(models, "adapter"), client.weights(models, "whole")
+    with cluster.connect(timeout=60) as other:
+        ranks.run(call, "adapted_models.check_refusals", other.weights(models, "adapter"), adapter, whole)
+
+
+def test_a_configuration_that_is_not_json_is_left_out(policy: Weights, caplog: pytest.LogCaptureFixture) -> None:
+    model = PreTrainedModel(PreTrainedConfig())
+    model.layer, model.config.schedule = torch.nn.Linear(2, 2), object()
+    for step in range(2):
+        policy.publish(model, step=step)
+    with policy.wait() as version:
+        assert (version.step, version.files()) == (1, {})
+    assert caplog.text.count("will lack config.json") == 1
+
+
 def disagree(policy: Weights, other: Weights) -> None:
     rank, ones = dist.get_rank(), {"w": torch.ones(4)}
     calls: dict[str, dict[str, Any]] = {
@@ -63,6 +86,7 @@ def disagree(policy: Weights, other: Weights) -> None:
         "dtype": {"dtype": [None, torch.float16][rank]},
         "rewind": {"rewind": bool(rank)},
         "force": {"force": bool(rank)},
+        "adapter": {"adapter": bool(rank)},
     }
     for field, options in calls.items():
         with pytest.raises(InvalidArgumentError, match=f"calls differ: {field} is"):

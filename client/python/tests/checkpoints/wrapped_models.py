@@ -1,6 +1,7 @@
 """Tiny Transformers models in wrappers and placements. Each rank compares their publish with `save_pretrained`."""
 
 import copy
+import json
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -78,7 +79,7 @@ def build(family: str, **settings: Any) -> Any:
 
 
 @contextmanager
-def _folder_of(model: Any) -> Iterator[str]:
+def folder_of(model: Any) -> Iterator[str]:
     """Each rank saves the model for itself."""
     with TemporaryDirectory() as folder:
         with patch.object(type(model), "should_save_on_this_rank", return_value=True):
@@ -87,7 +88,7 @@ def _folder_of(model: Any) -> Iterator[str]:
 
 
 def saved(model: Any) -> Tensors:
-    with _folder_of(model) as folder:
+    with folder_of(model) as folder:
         return {name: it.clone() for name, it in load_file(Path(folder, "model.safetensors")).items()}
 
 
@@ -98,23 +99,33 @@ def published(policy: Weights) -> Tensors:
     return tensors
 
 
+def published_files(policy: Weights) -> dict[str, Any]:
+    with policy.wait(timeout=10) as version:
+        return {name: json.loads(it) for name, it in version.files().items()}
+
+
+def saved_files(model: Any) -> dict[str, Any]:
+    with folder_of(model) as folder:
+        return {it.name: json.loads(it.read_text()) for it in Path(folder).glob("*config.json")}
+
+
 def _layers(model: Any) -> list[tuple[str, Any]]:
     return [(name, it) for name, it in model.named_modules() if type(it).__name__.endswith("DecoderLayer")]
 
 
-def _each_layer(wrap: Callable[[Any], Any], model: Any) -> Any:
+def each_layer(wrap: Callable[[Any], Any], model: Any) -> Any:
     for name, layer in _layers(model):
         model.set_submodule(name, wrap(layer))
     return model
 
 
-def _fsdp2(model: Any, *, is_hybrid: bool = False) -> Any:
+def fsdp2(model: Any, *, is_hybrid: bool = False) -> Any:
     shape, names = ((2, dist.get_world_size() // 2), ("a", "b")) if is_hybrid else ((dist.get_world_size(),), None)
     shard = partial(fully_shard, mesh=dist.init_device_mesh("cpu", shape, mesh_dim_names=names))
-    return shard(_each_layer(shard, model))
+    return shard(each_layer(shard, model))
 
 
-def _fsdp1(model: Any, kind: StateDictType = StateDictType.FULL_STATE_DICT) -> Any:
+def fsdp1(model: Any, kind: StateDictType = StateDictType.FULL_STATE_DICT) -> Any:
     layers = ModuleWrapPolicy({type(it) for _, it in _layers(model)})
     model = FullyShardedDataParallel(
         model, auto_wrap_policy=layers, device_id=torch.device("cpu"), use_orig_params=True
@@ -123,7 +134,7 @@ def _fsdp1(model: Any, kind: StateDictType = StateDictType.FULL_STATE_DICT) -> A
     return model
 
 
-def _lora(model: Any, **settings: Any) -> Any:
+def lora(model: Any, **settings: Any) -> Any:
     settings = {"target_modules": ["q_proj", "o_proj"], "init_lora_weights": False} | settings
     model = get_peft_model(model, LoraConfig(r=4, lora_alpha=12, **settings))
     for name, tensor in model.named_parameters():
@@ -132,9 +143,9 @@ def _lora(model: Any, **settings: Any) -> Any:
     return model
 
 
-def _lora_of_experts(model: Any) -> Any:
+def lora_of_experts(model: Any) -> Any:
     fused = sorted({".".join(name.split(".")[-2:]) for name, it in model.named_parameters() if it.dim() == 3})
-    return _lora(model, target_parameters=[it for it in fused if "experts" in it] or None)
+    return lora(model, target_parameters=[it for it in fused if "experts" in it] or None)
 
 
 def _merged_in_place(model: Any) -> Any:
@@ -156,33 +167,33 @@ class Setup(NamedTuple):
 
 
 # The wrapper is the same with every backend, and this one imports no compiler.
-_compile = partial(torch.compile, backend="eager")
-_DORA = partial(_lora, use_dora=True)
+compiled = partial(torch.compile, backend="eager")
+_DORA = partial(lora, use_dora=True)
 SETUPS = {
     "plain": Setup(),
     "DDP": Setup(DistributedDataParallel),
-    "compiled": Setup(_compile),
-    "compiled DDP": Setup(lambda it: _compile(DistributedDataParallel(it))),
-    "compiled layers": Setup(partial(_each_layer, _compile)),
-    "checkpointed layers": Setup(partial(_each_layer, checkpoint_wrapper)),
-    "FSDP2": Setup(_fsdp2),
-    "HSDP": Setup(partial(_fsdp2, is_hybrid=True)),
-    "FSDP1": Setup(_fsdp1, read_refusal="FSDP1"),
-    "FSDP1 with sharded state": Setup(partial(_fsdp1, kind=StateDictType.SHARDED_STATE_DICT), refusal="FULL_STATE"),
+    "compiled": Setup(compiled),
+    "compiled DDP": Setup(lambda it: compiled(DistributedDataParallel(it))),
+    "compiled layers": Setup(partial(each_layer, compiled)),
+    "checkpointed layers": Setup(partial(each_layer, checkpoint_wrapper)),
+    "FSDP2": Setup(fsdp2),
+    "HSDP": Setup(partial(fsdp2, is_hybrid=True)),
+    "FSDP1": Setup(fsdp1, read_refusal="FSDP1"),
+    "FSDP1 with sharded state": Setup(partial(fsdp1, kind=StateDictType.SHARDED_STATE_DICT), refusal="FULL_STATE"),
     "tensor parallel": Setup(parallel={"tp_size": 2}),
     "tensor parallel FSDP2": Setup(parallel={"tp_size": 2, "fsdp_size": 2}),
     "own wrapper": Setup(Policy),
-    "own wrapper in FSDP2": Setup(lambda it: _fsdp2(Policy(it))),
+    "own wrapper in FSDP2": Setup(lambda it: fsdp2(Policy(it))),
     "value head": Setup(partial(Policy, has_value_head=True), refusal="value_head.*submodule 'actor'"),
-    "LoRA": Setup(adapt=_lora),
-    "LoRA in DDP": Setup(DistributedDataParallel, _lora),
-    "LoRA in FSDP1": Setup(_fsdp1, _lora, read_refusal="FSDP1"),
-    "LoRA in FSDP2": Setup(_fsdp2, _lora),
-    "LoRA, tensor parallel": Setup(adapt=_lora, parallel={"tp_size": 2}),
-    "LoRA of experts in FSDP2": Setup(_fsdp2, _lora_of_experts),
-    "LoRA of embeddings in FSDP2": Setup(_fsdp2, partial(_lora, target_modules=["embed_tokens", "lm_head"])),
-    "LoRA with a trained head": Setup(adapt=partial(_lora, modules_to_save=["lm_head"])),
-    "LoRA's base model": Setup(lambda it: it.get_base_model(), _lora),
+    "LoRA": Setup(adapt=lora),
+    "LoRA in DDP": Setup(DistributedDataParallel, lora),
+    "LoRA in FSDP1": Setup(fsdp1, lora, read_refusal="FSDP1"),
+    "LoRA in FSDP2": Setup(fsdp2, lora),
+    "LoRA, tensor parallel": Setup(adapt=lora, parallel={"tp_size": 2}),
+    "LoRA of experts in FSDP2": Setup(fsdp2, lora_of_experts),
+    "LoRA of embeddings in FSDP2": Setup(fsdp2, partial(lora, target_modules=["embed_tokens", "lm_head"])),
+    "LoRA with a trained head": Setup(adapt=partial(lora, modules_to_save=["lm_head"])),
+    "LoRA's base model": Setup(lambda it: it.get_base_model(), lora),
     "DoRA": Setup(adapt=_DORA, refusal="DoRA.*merge_adapter"),
     "DoRA after merge_adapter": Setup(_merged_in_place, _DORA),
     "IA3": Setup(
@@ -196,9 +207,9 @@ SETUPS = {
 }
 
 
-def _distributed(model: Any, family: str, setup: Setup) -> Any:
+def distributed(model: Any, family: str, setup: Setup) -> Any:
     """Loads the model again. Its adapters get the elements that they have in `model`."""
-    with _folder_of(build(family)) as folder:
+    with folder_of(build(family)) as folder:
         loaded = auto_class(family).from_pretrained(folder, distributed_config=DistributedConfig(**setup.parallel))
     assert any(hasattr(it, "placements") for it in loaded.parameters())
     if setup.adapt is not None:
@@ -213,7 +224,7 @@ def _distributed(model: Any, family: str, setup: Setup) -> Any:
     return loaded
 
 
-def _own_elements(model: Any) -> list[torch.Tensor]:
+def own_elements(model: Any) -> list[torch.Tensor]:
     return [(it.to_local() if hasattr(it, "to_local") else it).detach() for it in model.parameters()]
 
 
@@ -222,33 +233,38 @@ def check(policy: Weights, family: str, name: str) -> None:
     transformers.logging.disable_progress_bar()
     setup = SETUPS[name]
     model = (setup.adapt or _same)(build(family))
-    expected = saved(copy.deepcopy(model).merge_and_unload() if setup.adapt else model)
-    model = setup.place(_distributed(model, family, setup) if setup.parallel else model)
+    plain = copy.deepcopy(model).merge_and_unload() if setup.adapt else copy.deepcopy(model)
+    expected, files = saved(plain), saved_files(plain)
+    model = setup.place(distributed(model, family, setup) if setup.parallel else model)
     if refusal := "is tied to" if (family, name) == ("tied", "LoRA of embeddings in FSDP2") else setup.refusal:
         with pytest.raises(InvalidArgumentError, match=refusal):
             policy.publish(model, step=0)
         return
 
-    before = [it.clone() for it in _own_elements(model)]
+    before = [it.clone() for it in own_elements(model)]
     policy.publish(model, step=0)
     torch.testing.assert_close(published(policy), expected, **({} if setup.adapt else {"rtol": 0, "atol": 0}))
-    torch.testing.assert_close(_own_elements(model), before, rtol=0, atol=0)
+    assert published_files(policy) == files
+    torch.testing.assert_close(own_elements(model), before, rtol=0, atol=0)
 
     with policy.wait() as version:
         if refusal := setup.read_refusal or (setup.adapt and setup.place is not _merged_in_place and "LoRA adapter"):
             with pytest.raises(InvalidArgumentError, match=refusal):
                 version.read_into(model)
         elif setup.adapt is None:
-            for tensor in _own_elements(model):
+            for tensor in own_elements(model):
                 tensor.zero_()
             version.read_into(model)
-    torch.testing.assert_close(_own_elements(model), before, rtol=0, atol=0)
+    torch.testing.assert_close(own_elements(model), before, rtol=0, atol=0)
 
 
 def check_cast(policy: Weights, family: str, dtype: torch.dtype) -> None:
     """`dtype` gives the types with which Transformers would load the checkpoint."""
     model = build(family)
-    with _folder_of(model) as folder:
-        expected = saved(auto_class(family).from_pretrained(folder, dtype=dtype))
-    policy.publish(_fsdp2(model), step=0, dtype=dtype)
+    with folder_of(model) as folder:
+        loaded = auto_class(family).from_pretrained(folder, dtype=dtype)
+        expected, files = saved(loaded), saved_files(loaded)
+    policy.publish(fsdp2(model), step=0, dtype=dtype)
     torch.testing.assert_close(published(policy), expected, rtol=0, atol=0)
+    assert published_files(policy) == files
+    assert model.config.dtype == torch.float32
