@@ -15,6 +15,7 @@ from typing import Any, NoReturn
 
 from ._core.unused import UnusedCause
 from ._kv.faults import contained
+from ._kv.identity.digest import log_settings
 from ._kv.identity.sharing import name_setting
 from ._kv.sglang.compat import HYBRID_CONTROLLER, SGLANG
 from .blocks import SETTINGS, BlockClient, BlockKey
@@ -168,6 +169,7 @@ class QuarryStorage(HiCacheStorage):
             for buffer in pool.buffers():
                 self.client.register(buffer)
         self._pools[name] = pool
+        log_settings(f"namespace {self.client.namespace!r}", {f"{name}_pool": pool.settings})
 
     def _lookup(self, hashes: Sequence[str], transfers: Sequence[PoolTransfer]) -> PoolTransferResult:
         """Finds the prefixes that every pool can restore, and keeps the pages of the longest one locked."""

@@ -89,6 +89,12 @@ def run_python(script: str, *arguments: object) -> str:
     return subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True, timeout=200).stdout
 
 
+def logged_settings(log: str) -> set[str]:
+    """The words of the form `name=value` in a log's lines about keys."""
+    lines = re.findall(r"Quarry, .*?: (?:keys contain|sharing as \w+, with) (.*)", log)
+    return {word for line in lines for word in re.split(r" (?=[\w./]+=)", line)}
+
+
 def code_blocks(page: str, language: str) -> list[str]:
     """The fenced blocks of a page, which is named from the repository's root."""
     blocks = re.findall(rf"^```{language}\n(.*?)^```$", (ROOT / page).read_text(), re.MULTILINE | re.DOTALL)

@@ -22,7 +22,13 @@ import torch
 from lmcache.v1.distributed import storage_manager
 from lmcache.v1.distributed.api import GroupedObjectKeys, MemoryLayoutDesc, ObjectKey, PrefetchHandle, PrefetchTaskSpec
 from lmcache.v1.distributed.config import parse_args
-from lmcache.v1.distributed.serde import AsyncSerdeProcessor, Deserializer, Serializer, register_serde_factory
+from lmcache.v1.distributed.serde import (
+    AsyncSerdeProcessor,
+    Deserializer,
+    SerdeConfig,
+    Serializer,
+    register_serde_factory,
+)
 from lmcache.v1.distributed.storage_manager import StorageManager
 from lmcache.v1.memory_management import MemoryObj
 from lmcache.v1.platform import current_device_spec
@@ -31,12 +37,13 @@ from prometheus_client import REGISTRY
 import quarry_store
 from quarry_store import LocalCluster, Namespace
 from quarry_store._kv.lmcache.compat import LMCACHE
+from quarry_store._kv.lmcache.keys import Keys
 from quarry_store._kv.lmcache.marks import VOID_SALT, mark, marked_server, salt_prefix, salt_suffix
 from quarry_store._kv.lmcache.members import ADAPTER_MEMBERS, CONNECTOR_MEMBERS, check_members
 from quarry_store.blocks import BlockClient, BlockStats, Queue
 from quarry_store.errors import ConfigurationError
 from quarry_store.lmcache import QuarryL2Adapter
-from support import MIB, code_blocks, damage, eventually, frozen, nodes, payload, run_python
+from support import MIB, code_blocks, damage, eventually, frozen, logged_settings, nodes, payload, run_python
 
 IS_0_5_6 = LMCACHE.is_before((0, 5, 7))
 
@@ -228,7 +235,7 @@ def test_unmarked_chunks_are_shared_only_under_the_same_salt(start: Start) -> No
     assert [start(salt=salt).fetch(row(1)) for salt in (1, "2", None)] == [[1], [0], [0]]
 
 
-@pytest.mark.parametrize(("salt", "words"), [(None, 'shares no chunks.*"salt"'), ("1", "LoRA.*cache_salt")])
+@pytest.mark.parametrize(("salt", "words"), [(None, 'shares no chunks.*"salt"'), ("hunter2", "LoRA.*cache_salt")])
 def test_the_log_has_the_identity_and_one_remedy_for_unmarked_chunks(
     start: Start, namespace: Namespace, caplog: pytest.LogCaptureFixture, salt: str | None, words: str
 ) -> None:
@@ -236,11 +243,37 @@ def test_the_log_has_the_identity_and_one_remedy_for_unmarked_chunks(
     server = start(salt=salt, serde={"type": "fp8"})
     for chunks in (marked(1), row(1), row(2)):
         assert server.fetch(chunks) == [0]
-    identity, warning = (it.getMessage() for it in caplog.records if it.name == "quarry_store.keys")
-    assert re.search(f"namespace '{namespace.name}': sharing as [0-9a-f]{{12}}, .*serde=", identity)
-    assert ('salt="1"' in identity) == bool(salt)
+    serde, identity, *layouts, warning = (it.getMessage() for it in caplog.records if it.name == "quarry_store.keys")
+    assert serde.endswith('keys contain serde.type="fp8"')
+    assert re.search(f"namespace '{namespace.name}': sharing as [0-9a-f]{{12}}, ", identity)
+    assert ('salt="#' in identity) == bool(salt)
+    assert "hunter2" not in identity + warning
+    shape = 'group_0.layout="torch.bfloat16[2, 2, 256, 64]"'
+    assert [it.partition("keys contain ")[2] for it in layouts] == [
+        f"{shape} group_0.server=0 group_0.world_size=0",
+        f'{shape} group_0.model="qwen" group_0.world_size=0',
+    ]
     assert re.search(words, warning)
     assert "QuarryLMCacheConnector" in warning
+
+
+def test_the_log_names_a_serdes_settings_and_the_world_size_but_no_key(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    def logged(key: bytes, bits: int, world_size: int) -> set[str]:
+        caplog.clear()
+        (file := tmp_path / "key").write_bytes(key)
+        serde = SerdeConfig("aesgcm", {"master_key_path": str(file), "aes_bits": bits, "unlisted": "hunter2"})
+        ranks = [ObjectKey.ComputeKVRank(world_size, rank, world_size, rank) for rank in range(world_size)]
+        Keys("kv", None, serde).record_layouts([row(1, kv_rank=rank).keys[0] for rank in ranks], {0: SMALL})
+        assert caplog.text.count("group_0.layout") == 1
+        assert not re.search(f"hunter|{key.hex()[:12]}", caplog.text)
+        return logged_settings(caplog.text)
+
+    caplog.set_level(logging.INFO, "quarry_store.keys")
+    first = logged(payload(1, 32), 128, 1)
+    assert logged(payload(1, 32), 256, 2) - first == {"serde.aes_bits=256", "group_0.world_size=2"}
+    assert [it.partition("=")[0] for it in logged(payload(2, 32), 128, 1) - first] == ["serde.master_key_path"]
 
 
 def test_a_key_without_a_serde_keeps_its_released_form(

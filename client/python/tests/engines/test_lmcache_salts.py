@@ -1,6 +1,7 @@
 """The salts of Quarry's connector for LMCache, under the pinned vLLM, in which the connector itself cannot run."""
 
 import importlib
+import logging
 from dataclasses import make_dataclass
 from importlib.metadata import version
 from pathlib import Path
@@ -17,10 +18,12 @@ from vllm_rig import FULL, PROMPT, Adjust, Engine, model_config, new_core, write
 # isort: split
 from vllm.lora.request import LoRARequest
 
+from quarry_store._kv.identity.redaction import conceal
 from quarry_store._kv.lmcache.marks import is_shared, marked_server
 from quarry_store._kv.lmcache.ranks import mark_scheduler, mark_worker
 from quarry_store._kv.lmcache.salts import Salts
 from quarry_store.errors import ConfigurationError
+from support import logged_settings
 
 
 def construct(self: Any, lmcache: object) -> Salts:
@@ -45,18 +48,24 @@ class SaltedEngine(Engine):
         return self.salts.of(request)
 
 
-def test_equal_weights_have_one_salt_and_all_that_changes_a_chunk_separates(tmp_path: Path) -> None:
+def test_equal_weights_have_one_salt_and_all_that_changes_a_chunk_separates(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     def two_ranks(config: Any) -> None:
         config.parallel_config.tensor_parallel_size = 2
 
+    caplog.set_level(logging.INFO, "quarry_store.keys")
     model = write_model(tmp_path / "model")
     engine = SaltedEngine(model)
     assert engine.salt() == SaltedEngine(write_model(tmp_path / "copy")).salt()
+    first = logged_settings(caplog.text)
 
     salts = [engine.salt(cache_salt=it) for it in (None, "a", "@/\\" * 128)]
     salts += [engine.salt(lora_request=LoRARequest(name, 1, "/lora")) for name in ("sql", "chat")]
     for options in ({"adjust": two_ranks}, {"chunk_tokens": 512}, {"servers": 2}, {"salt": "1"}):
         salts.append(SaltedEngine(model, **options).salt())
+    others = {"ranks.tensor_parallel_size=2", "chunk_tokens=512", "servers=2", f'salt="{conceal("1")}"'}
+    assert logged_settings(caplog.text) - first == others
     salts.append(SaltedEngine(write_model(model, b"other weights")).salt())
     assert len(set(salts)) == len(salts)
     assert all(is_shared(it) and len(it) <= 128 and it.replace("-", "").isalnum() for it in salts)

@@ -1,7 +1,6 @@
 """Which SGLang servers share pages: those with evidence of equal weights, from their files or their tensors."""
 
 import logging
-import re
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -28,7 +27,7 @@ from quarry_store._kv.sglang import weights as sglang_weights
 from quarry_store._kv.sglang.ranks import Ranks
 from sglang_engine import Engine, Start, starter
 from sglang_models import PAGE
-from support import link_blobs
+from support import link_blobs, logged_settings
 
 OLD, NEW = "1" * 40, "2" * 40
 EXPERTS = "--load-format expert_pack"
@@ -359,18 +358,20 @@ def test_a_lora_of_unknown_content_ends_sharing(
     assert f"{path}' {cause}" in caplog.text
 
 
-def test_the_log_shows_why_two_servers_do_not_share(
-    start: Start, namespace: Namespace, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_the_log_shows_why_two_servers_do_not_share(start: Start, caplog: pytest.LogCaptureFixture) -> None:
+    def logged(flags: str = "", **options: Any) -> set[str]:
+        caplog.clear()
+        start(flags, **options)
+        return logged_settings(caplog.text)
+
     download(OLD)
-    with caplog.at_level(logging.INFO, "quarry_store.keys"):
-        start()
-        start("--tp-size 2")
-    first, second = (
-        set(line.split()) for line in re.findall(rf"namespace '{namespace.name}': sharing as (.*)", caplog.text)
-    )
-    assert f'weights="dummy@{OLD[:12]}"' in first
-    assert {part for part in second - first if "=" in part} == {'pages=["page_first",64,2]'}
+    caplog.set_level(logging.INFO, "quarry_store.keys")
+    first = logged()
+    assert {f'weights="dummy@{OLD[:12]}"', "pages.page_size=64", "pages.tp_size_or_lcm=1"} < first
+    assert logged("--tp-size 2 --page-size 32 --dtype float16", config={"rms_norm_eps": 0.1}, page_size=32) - first == {
+        *("pages.tp_size_or_lcm=2", "kv_pool.shares=2", 'precision.dtype="torch.float16"', "model.rms_norm_eps=0.1"),
+        *("pages.page_size=32", "kv_pool.page.size=32", "kv_pool.bytes=[4096,4096]"),
+    }
 
 
 class TestRanks:

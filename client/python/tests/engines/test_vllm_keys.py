@@ -11,11 +11,12 @@ from vllm.config import LoRAConfig, ParallelConfig, VllmConfig
 from vllm.platforms.interface import DeviceCapability
 
 import quarry_store
-from quarry_store import Namespace
+from quarry_store._kv.identity.redaction import conceal
 from quarry_store._kv.vllm import compat as vllm_compat
 from quarry_store.errors import ConfigurationError
+from support import logged_settings
 from vllm_either import IS_CONNECTOR, start
-from vllm_rig import CHUNK_TOKENS, HIT, Start, folder, setting, tensor_parallel
+from vllm_rig import CHUNK_TOKENS, HIT, Start, attention, folder, setting, tensor_parallel
 
 __all__ = ["folder", "start"]
 
@@ -39,6 +40,22 @@ DIFFERENT = {
     "attention": {"adjust": setting("attention_config", "use_non_causal", True)},
     "salt": {"salt": "weights-2"},
 }
+LOGGED = {
+    "YaRN": 'model.architecture.rope_parameters.rope_type="yarn"',
+    "an override": "model.architecture.rms_norm_eps=0.1",
+    "dtype": 'model.dtype="torch.float16"',
+    "quantization": 'model.quantization="fp8"',
+    "scales": "model.architecture.quantization_config.group_size=64",
+    "KV dtype": 'encoding.kv_cache_dtype="fp8"',
+    "layers without FP8": 'cache.kv_cache_dtype_skip_layers=["0"]',
+    "layout": f'chunks.layout="{"LBNHC" if IS_CONNECTOR else "LBHNC"}"',
+    "random weights": 'model.loader.load_format="dummy"',
+    "ignored files": 'model.ignored_files=["*.bin"]',
+    "attention": "attention_config.use_non_causal=true",
+    "salt": f'salt="{conceal("weights-2")}"',
+    "tensor parallel size": "chunks.run.tp_size=2",
+    "canonical layout": 'chunks.run.canonical_format="v2-nhd"',
+}
 if not IS_CONNECTOR:
     DIFFERENT["tensor parallel size"] = tensor_parallel(2, canonical=False)
     DIFFERENT["canonical layout"] = tensor_parallel(1, canonical=True)
@@ -56,17 +73,26 @@ ALIKE = {
 }
 
 
-def test_exactly_the_settings_that_change_the_kv_separate_engines(start: Start) -> None:
-    def reused(change: dict[str, object]) -> int | None:
+def test_exactly_the_settings_that_change_the_kv_separate_engines_and_the_log_names_them(
+    start: Start, caplog: pytest.LogCaptureFixture
+) -> None:
+    def reused(change: dict[str, object]) -> tuple[int | None, set[str]]:
+        caplog.clear()
         engine = start(**{"cpu_chunks": 4} | change)
         tokens = engine.run(range(CHUNK_TOKENS + 1))
         # A miss must come from the key, and not from an error or a chunk of another size.
         assert engine.moved() == ((1, 1, 0) if tokens else (0, 0, 1))
-        return tokens
+        return tokens, logged_settings(caplog.text)
 
-    assert reused({}) == 0
-    assert {name: reused(change) for name, change in DIFFERENT.items()} == dict.fromkeys(DIFFERENT, 0)
-    assert {name: reused(change) for name, change in ALIKE.items()} == dict.fromkeys(ALIKE, CHUNK_TOKENS)
+    caplog.set_level(logging.INFO, "quarry_store.keys")
+    tokens, first = reused({})
+    assert tokens == 0
+    assert {"cache.block_size=16", 'model.dtype="torch.bfloat16"'} < first
+    for name, change in DIFFERENT.items():
+        tokens, logged = reused(change)
+        assert tokens == 0, name
+        assert LOGGED[name] in logged - first
+    assert {name: reused(change) for name, change in ALIKE.items()} == dict.fromkeys(ALIKE, (CHUNK_TOKENS, first))
 
 
 def test_the_length_separates_engines_whose_rope_depends_on_it(start: Start) -> None:
@@ -113,16 +139,23 @@ def test_pythonhashseed_must_be_equal_or_unset_even_with_sha256(start: Start, mo
     assert start().run() == 0
 
 
-def test_two_logs_show_why_engines_do_not_share(
-    start: Start, namespace: Namespace, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_the_log_names_another_block_size(start: Start, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "quarry_store.keys")
-    for change in ({}, ALIKE["serving"], DIFFERENT["YaRN"]):
-        start(**change).run()
-    lines = re.findall(rf"namespace '{namespace.name}': sharing as (\w{{12}}), with (.*)", caplog.text)
-    first, alike, other = ({f"digest={digest}", *parts.split()} for digest, parts in lines)
-    assert first == alike
-    assert {part.partition("=")[0] for part in first - other} == {"digest", "model"}
+    with patch("vllm_rig.BLOCK_TOKENS", 32):
+        start(layers=[attention()] * 12, connector={"blocks_per_chunk": 2})
+    blocks = "chunks.cache.blocks_per_chunk=2" if IS_CONNECTOR else "chunks.run.blocks_per_file=2"
+    assert {"cache.block_size=32", "chunks.groups.0.tokens_per_block=32", blocks} < logged_settings(caplog.text)
+
+
+@pytest.mark.skipif(not IS_CONNECTOR, reason="the tier has its case in DIFFERENT")
+def test_the_log_names_the_tensor_parallel_size_if_it_counts(start: Start, caplog: pytest.LogCaptureFixture) -> None:
+    def adjust(config: VllmConfig) -> None:
+        config.parallel_config = ParallelConfig(tensor_parallel_size=2, distributed_executor_backend="mp")
+        config.cache_config.kv_cache_layout = "LBNHC"
+
+    caplog.set_level(logging.INFO, "quarry_store.keys")
+    start(**tensor_parallel(2, canonical=False) | {"adjust": adjust})
+    assert "chunks.ranks.tensor_parallel_size=2" in logged_settings(caplog.text)
 
 
 @pytest.mark.parametrize(

@@ -3,14 +3,11 @@
 import hashlib
 import json
 import logging
-import re
 from collections.abc import Mapping
 
+from . import listing
+from .redaction import redact_urls
 from .sharing import Sharing
-
-_SHOWN_DIGITS = 12
-_SHOWN_CHARACTERS_MAX = 40
-_HASH = re.compile(r"[0-9a-f]{40,}")
 
 _logger = logging.getLogger("quarry_store.keys")
 
@@ -24,19 +21,18 @@ class Identity:
         self._state: object = None
         self._digest = b""
         self._logged: object = None
-        show_log()
-        _logger.debug("Quarry's keys contain this configuration: %s", json.dumps(parts, sort_keys=True))
+        log_settings(label, parts)
 
     def digest(self, sharing: Sharing, **names: str | None) -> bytes:
         """Adds the weights, and the user's names for them. Logs the result unless the last line has it."""
         if (sharing, names) != self._state:
             self._state = sharing, names
-            parts = {name: value for name, value in names.items() if value is not None} | dict(self._parts)
-            self._digest = _hash([sharing.weights, parts])
-            self._log(sharing, parts)
+            given = {name: value for name, value in names.items() if value is not None}
+            self._digest = _hash([sharing.weights, {**given, **self._parts}])
+            self._log(sharing, given)
         return self._digest
 
-    def _log(self, sharing: Sharing, parts: Mapping[str, object]) -> None:
+    def _log(self, sharing: Sharing, names: Mapping[str, str]) -> None:
         if sharing.is_private and not sharing.why_private:
             # Only the wait at the start can be long.
             if self._logged is None:
@@ -49,12 +45,23 @@ class Identity:
             return
         self._logged = news
         if sharing.is_private:
-            _logger.warning("Quarry, %s: this engine shares no blocks. %s", self._label, sharing.why_private)
+            # The cause may quote a model's URL, or an error.
+            why = "".join(it if it.isprintable() else ascii(it)[1:-1] for it in redact_urls(sharing.why_private))
+            _logger.warning("Quarry, %s: this engine shares no blocks. %s", self._label, why)
             return
-        weights = _HASH.sub(lambda digits: digits[0][:_SHOWN_DIGITS], sharing.weights)
-        shown = " ".join(f"{name}={_show(value)}" for name, value in parts.items())
-        identity = self._digest.hex()[:_SHOWN_DIGITS]
-        _logger.info("Quarry, %s: sharing as %s, with weights=%s %s", self._label, identity, json.dumps(weights), shown)
+        # A trainer causes this line with every step, so it does not repeat the settings.
+        shown = listing.words({"weights": sharing.weights, **names})
+        identity = self._digest.hex()[: listing.SHOWN_DIGITS]
+        _logger.info("Quarry, %s: sharing as %s, with %s", self._label, identity, shown)
+
+
+def log_settings(label: str, parts: Mapping[str, object]) -> None:
+    """Logs settings that keys contain. An adapter calls this for those that it adds beside an `Identity`."""
+    show_log()
+    for line in listing.lines(parts):
+        _logger.info("Quarry, %s: keys contain %s", label, line)
+    if parts and _logger.isEnabledFor(logging.DEBUG):
+        _logger.debug("Quarry's keys contain this configuration: %s", listing.in_full(parts))
 
 
 def show_log() -> None:
@@ -67,12 +74,6 @@ def show_log() -> None:
         # The program may set up its logging later, and must not get each line twice.
         handler.addFilter(lambda _: not logging.getLogger("quarry_store").hasHandlers())
         _logger.addHandler(handler)
-
-
-def _show(value: object) -> str:
-    """A short value itself, and otherwise the start of its hash."""
-    text = json.dumps(value, sort_keys=True, separators=(",", ":"))
-    return text if len(text) <= _SHOWN_CHARACTERS_MAX else f"#{_hash(value).hex()[:_SHOWN_DIGITS]}"
 
 
 def _hash(value: object) -> bytes:

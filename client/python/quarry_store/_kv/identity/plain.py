@@ -10,12 +10,22 @@ _PROVENANCE = ("_name_or_path", "transformers_version")
 _ADDRESS = re.compile(r" at 0x[0-9a-f]+")
 
 
+class NamedList(list[Any]):
+    """A list in a key, whose items have names in the log. The names are no part of the key."""
+
+    def __init__(self, **items: object) -> None:
+        super().__init__(items.values())
+        self.names = tuple(items)
+
+
 def plain(value: Any) -> Any:
     """Converts a value, with the same result in every process."""
     if value is None or isinstance(value, bool | int | float | str):
         return value
     if isinstance(value, Mapping):
         return {str(name): plain(item) for name, item in value.items() if name not in _PROVENANCE}
+    if isinstance(value, NamedList):
+        return NamedList(**dict(zip(value.names, map(plain, value), strict=True)))
     if isinstance(value, list | tuple):
         return [plain(item) for item in value]
     if isinstance(value, Set):

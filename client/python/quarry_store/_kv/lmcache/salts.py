@@ -7,7 +7,7 @@ That salt is then outdated, and the connector must neither load nor store under 
 from typing import Any
 
 from ..faults import contained
-from ..identity.plain import plain
+from ..identity.plain import NamedList, plain
 from ..vllm.identity import describe
 from ..vllm.keys import HOOKS, Keys
 from .compat import LMCACHE
@@ -27,7 +27,7 @@ class Salts:
         parts = describe(config, kv_cache_config) | {
             "lmcache": LMCACHE.release or LMCACHE.version,
             "chunk_tokens": lmcache.lmcache_tokens_per_chunk,
-            "ranks": [getattr(config.parallel_config, name) for name in _PARALLEL_SETTINGS],
+            "ranks": NamedList(**{name: getattr(config.parallel_config, name) for name in _PARALLEL_SETTINGS}),
             "servers": lmcache.parallel_strategy.n_servers,
             "groups": plain(kv_cache_config.kv_cache_groups),
             # LMCache appends its layout for decode context parallelism to the model's name.

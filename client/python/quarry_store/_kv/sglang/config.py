@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from sglang.srt.runtime_context import process_model_config
 
-from ..identity.plain import plain
+from ..identity.plain import NamedList, plain
 from .compat import SGLANG
 from .harmless import HARMLESS_ARGUMENTS
 
@@ -72,8 +72,8 @@ def describe(arguments: Mapping[str, Any], runners: Sequence[Any]) -> dict[str, 
         "release": SGLANG.release or SGLANG.version,
         "rocm": torch.version.hip is not None,
         "model": fields,
-        "precision": [model.dtype, model.quantization],
-        "encoding": [[dtype, card_for(dtype)] for dtype in kv_dtypes],
+        "precision": NamedList(dtype=model.dtype, quantization=model.quantization),
+        "encoding": [NamedList(kv_cache_dtype=dtype, compute_capability=card_for(dtype)) for dtype in kv_dtypes],
         "context_length": model.context_len if any(map(_depends_on_length, _rope_settings(fields))) else None,
         "arguments": {name: value for name, value in arguments.items() if value is not None and _counts(name)},
         "file_arguments": list(file_arguments(arguments)),

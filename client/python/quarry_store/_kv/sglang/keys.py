@@ -16,6 +16,7 @@ from sglang.srt.mem_cache.pool_host import HostKVCache
 
 from ..identity.digest import Identity
 from ..identity.hooks import Call
+from ..identity.plain import NamedList
 from ..identity.sharing import UNVERSIONED, Sharing
 from .compat import CONTROLLER, HYBRID_CONTROLLER, RADIX_CACHE, backend_of
 from .weights import HOOKS, Server
@@ -49,8 +50,8 @@ class Keys:
             "format": (config.model_name or "").removeprefix(served_name).lstrip("-"),
             **self._server.parts,
             "pages": pages,
-            "pp": [config.pp_rank, config.pp_size],
-            "cp": [config.attn_cp_rank, config.attn_cp_size],
+            "pp": NamedList(rank=config.pp_rank, size=config.pp_size),
+            "cp": NamedList(rank=config.attn_cp_rank, size=config.attn_cp_size),
         }
         self._identity = Identity(f"namespace {namespace!r}", parts)
         self._lock = threading.Lock()

@@ -21,6 +21,7 @@ from sglang.srt.mem_cache.pool_host.mha import MHATokenToKVPoolHost
 
 from ...blocks import BlockClient, BlockKey, memory_at
 from ...errors import ConfigurationError
+from ..identity.plain import NamedList
 from .compat import SGLANG, buffers_of, is_rank_replicated, is_stored_by_every_rank
 from .config import card_for
 from .keys import Scope
@@ -40,17 +41,22 @@ class Pool:
         self.blocks_per_page = len(shares)
         first_page = self.blocks(1, torch.arange(host.page_size))
         self.page_bytes = sum(part.nbytes for block in first_page for part in block)
-        page = [name, type(host).__name__, host.layout, host.page_size, getattr(host, "storage_format_tag", None)]
-        layers = [getattr(host, "start_layer", None), getattr(host, "layer_num", None)]
+        tag = getattr(host, "storage_format_tag", None)
+        page = NamedList(name=name, kind=type(host).__name__, layout=host.layout, size=host.page_size, format=tag)
+        layers = NamedList(first=getattr(host, "start_layer", None), count=getattr(host, "layer_num", None))
         # An indexer can be quantized beside KV that is not. Its pool then states the dtype of the KV too.
-        encoding = [str(host.dtype), card_for(getattr(host, "indexer_dtype", host.dtype))]
+        card = card_for(getattr(host, "indexer_dtype", host.dtype))
+        encoding = NamedList(dtype=str(host.dtype), compute_capability=card)
         self._labels = [
             json.dumps([page, encoding, layers, [part.nbytes for part in block], share])
             for share, block in zip(shares, first_page, strict=True)
         ]
         cut = next((share[1] for share in shares if isinstance(share, list)), None)
-        self.summary = [host.layout, host.page_size, cut]
-        """For the log: the layout, the page size, and the number of shares unless all ranks hold the same."""
+        self.summary = NamedList(layout=host.layout, page_size=host.page_size, tp_size_or_lcm=cut)
+        """For the identity: the layout, the page size, and the number of shares unless all ranks hold the same."""
+        sizes = [part.nbytes for block in first_page[:1] for part in block]
+        self.settings = {"page": page, "encoding": encoding, "layers": layers, "bytes": sizes, "shares": cut}
+        """For the log: all that the keys contain of this pool, except for the number of a share."""
 
     def keys(self, client: BlockClient, scope: Scope, hashes: Sequence[str]) -> list[BlockKey]:
         """Returns the keys of the pages' blocks, in the order of `blocks`."""

@@ -17,7 +17,7 @@ from vllm.platforms import current_platform
 
 from ..._engines.releases import parse_release
 from ..identity.fingerprint import fingerprint
-from ..identity.plain import plain
+from ..identity.plain import NamedList, plain
 
 _HARMLESS_IN_MODEL = {
     # The tokens are in the key.
@@ -109,7 +109,7 @@ def _model(model: Any, load: Any) -> dict[str, Any]:
     if not _ROPES_FOR_ANY_LENGTH.issuperset(_rope_types(fields["architecture"])):
         fields["max_model_len"] = model.max_model_len
     if load.load_format not in _PLAIN_LOADERS:
-        fields["loader"] = [load.load_format, load.model_loader_extra_config]
+        fields["loader"] = NamedList(load_format=load.load_format, extra_config=load.model_loader_extra_config)
     if load.load_format == "dummy":
         fields["seed"] = model.seed
     fields["ignored files"] = load.ignore_patterns
@@ -136,7 +136,11 @@ def _encoding(cache: Any, kv_cache_config: Any) -> list[Any] | None:
     dtypes = [spec.dtype for spec in _layer_specs(kv_cache_config) if hasattr(spec, "dtype")]
     if cache.cache_dtype in _UNQUANTIZED and all(dtype.itemsize > 1 for dtype in dtypes):
         return None
-    return [cache.cache_dtype, current_platform.fp8_dtype(), current_platform.get_device_capability()]
+    return NamedList(
+        kv_cache_dtype=cache.cache_dtype,
+        fp8_dtype=current_platform.fp8_dtype(),
+        compute_capability=current_platform.get_device_capability(),
+    )
 
 
 def _layer_specs(kv_cache_config: Any) -> Iterator[Any]:

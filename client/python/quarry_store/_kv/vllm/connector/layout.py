@@ -13,7 +13,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorHandsha
 from vllm.v1.kv_offload.base import LoadStoreSpec
 
 from ....errors import ConfigurationError
-from ...identity.plain import plain
+from ...identity.plain import NamedList, plain
 
 _HEAD, _RANK = "/h", "/r"
 # The scheduler's process may have another card or none, so these parts of the identity come from the ranks.
@@ -128,6 +128,10 @@ def describe_ranks(own: dict[str, Any], spec: Any, parallel: Any, reports: Seque
     chunks = {"groups": config.groups, "cache": config.cache, "dtype": config.model.dtype, "values": values}
     chunks["layout"] = config.kv_cache_layout
     if not all(shard.startswith(_HEAD) for shard in values):
-        chunks["ranks"] = [config.parallel.tp_size, config.parallel.pp_size, config.parallel.dcp_size]
+        chunks["ranks"] = NamedList(
+            tensor_parallel_size=config.parallel.tp_size,
+            pipeline_parallel_size=config.parallel.pp_size,
+            decode_context_parallel_size=config.parallel.dcp_size,
+        )
         chunks["interleave"] = parallel.cp_kv_cache_interleave_size
     return parts | {"chunks": plain(chunks)}
