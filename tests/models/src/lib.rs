@@ -41,6 +41,8 @@ mod page_checksums;
 #[cfg(test)]
 mod rails;
 #[cfg(test)]
+mod releases;
+#[cfg(test)]
 mod removal;
 #[cfg(test)]
 mod renewal;
