@@ -239,7 +239,7 @@ async fn a_moved_folder_keeps_its_records_and_its_damage_stays_an_error() {
 
 /// All files that end in their own CRC-32C have the same one.
 #[tokio::test]
-async fn a_replacement_with_the_same_size_is_read_even_if_it_has_the_same_checksum() {
+async fn a_replacement_with_the_same_size_is_another_programs_even_if_it_has_the_same_checksum() {
     let rig = Rig::shared().await;
     let site = rig.site_with(Backend::Folder, always_asks).await;
     let sealed = |text: &str| [text.as_bytes(), &crc32c::crc32c(text.as_bytes()).to_le_bytes()].concat();
@@ -248,6 +248,6 @@ async fn a_replacement_with_the_same_size_is_read_even_if_it_has_the_same_checks
         site.wait_for(key, UploadState::Uploaded).await;
         site.store.put(key, theirs.clone()).await;
         assert_eq!(site.objects.get(key).await.unwrap().unwrap(), theirs);
+        assert_eq!(site.stat(key).await.version, None, "a delete or an overwrite would remove it");
     }
-    assert_eq!(site.stat("other").await.version, None);
 }

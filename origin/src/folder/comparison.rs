@@ -10,9 +10,9 @@ use super::{
 use crate::{ChecksumFile, FailureKind, Origin as _, PageChecksums, Stored};
 use parking_lot::Mutex;
 use quarry_wire::object::ObjectKey;
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 use tokio::{
-    sync::{OnceCell, Semaphore},
+    sync::{Semaphore, watch},
     time::timeout,
 };
 
@@ -23,8 +23,8 @@ const READS_MAX: usize = 4;
 /// A forgotten result costs another comparison.
 const RESULTS_MAX: usize = 1 << 14;
 
-/// Whether a file has the uploaded content. Empty while its comparison runs.
-type Verdict = Arc<OnceCell<bool>>;
+/// Whether a file has the uploaded content. `None` while its comparison runs.
+type Verdict = watch::Receiver<Option<Result<bool>>>;
 
 /// The running and ended comparisons, by key and ETag.
 #[derive(Debug)]
@@ -39,30 +39,35 @@ impl Default for Comparisons {
     }
 }
 
-impl Comparisons {
-    fn verdict(&self, key: &ObjectKey, etag: &str) -> Verdict {
-        let mut results = self.results.lock();
-        if results.len() >= RESULTS_MAX {
-            results.retain(|_, verdict| Arc::strong_count(verdict) > 1);
-        }
-        Arc::clone(results.entry((key.clone(), etag.to_owned())).or_default())
-    }
-}
-
 impl Folder {
     /// Whether the file has the checksum of `recorded`, which is that file with the metadata in question.
     pub(super) async fn has_content(&self, key: &ObjectKey, recorded: &Stored) -> Result<bool> {
-        let verdict = self.comparisons.verdict(key, &recorded.etag);
-        let (folder, name, recorded) = (self.clone(), key.clone(), recorded.clone());
-        let compare = async move { verdict.get_or_try_init(|| folder.compare(name, recorded)).await.copied() };
-        match timeout(WAIT_MAX, tokio::spawn(compare)).await {
+        let mut verdict = self.verdict(key, recorded);
+        let result = timeout(WAIT_MAX, verdict.wait_for(Option::is_some)).await;
+        match result.ok().and_then(|ended| ended.ok()?.clone()) {
             // Another program is writing to it.
-            Ok(Ok(Err(error))) if error.kind == FailureKind::Changed => Ok(false),
-            Ok(Ok(result)) => result,
-            Ok(Err(_)) | Err(_) => Err(FailureKind::Unavailable.because(format!(
+            Some(Err(error)) if error.kind == FailureKind::Changed => Ok(false),
+            Some(result) => result,
+            None => Err(FailureKind::Unavailable.because(format!(
                 "the file {key} has a new modification time, and the data node is still comparing it with its checksum"
             ))),
         }
+    }
+
+    /// Starts a comparison, unless one is running or has succeeded.
+    fn verdict(&self, key: &ObjectKey, recorded: &Stored) -> Verdict {
+        let (mut results, id) = (self.comparisons.results.lock(), (key.clone(), recorded.etag.clone()));
+        if let Some(verdict) = results.get(&id).filter(|it| !matches!(*it.borrow(), Some(Err(_)))) {
+            return verdict.clone();
+        }
+        if results.len() >= RESULTS_MAX {
+            results.retain(|_, verdict| verdict.borrow().is_none());
+        }
+        let (sender, verdict) = watch::channel(None);
+        let (folder, key, recorded) = (self.clone(), key.clone(), recorded.clone());
+        tokio::spawn(async move { sender.send_replace(Some(folder.compare(key, recorded).await)) });
+        results.insert(id, verdict.clone());
+        verdict
     }
 
     async fn compare(&self, key: ObjectKey, recorded: Stored) -> Result<bool> {

@@ -11,6 +11,7 @@ use std::{
     fs::File,
     io::{self, Write as _},
     path::{Path, PathBuf},
+    time::SystemTime,
 };
 
 pub(super) type Result<T> = std::result::Result<T, OriginError>;
@@ -112,13 +113,16 @@ impl Dir {
         Ok(Some(bytes))
     }
 
-    /// Creates or replaces a file in one step, durably.
-    pub(super) fn write(&self, name: &str, bytes: &[u8]) -> Result<()> {
+    /// Creates or replaces a file in one step, durably. Without `modified`, its time is the present one.
+    pub(super) fn write(&self, name: &str, bytes: &[u8], modified: Option<SystemTime>) -> Result<()> {
         let failed = |error: io::Error| self.failure("write", name, error);
         let temporary = format!("new-{}", hex::encode(random::<8>()));
         let file = self.open(&temporary, OFlags::WRONLY | OFlags::CREATE)?;
         let mut file = file.ok_or_else(|| failed(io::ErrorKind::NotFound.into()))?;
-        let written = file.write_all(bytes).and_then(|()| file.sync_data());
+        let written = file
+            .write_all(bytes)
+            .and_then(|()| modified.map_or(Ok(()), |time| file.set_modified(time)))
+            .and_then(|()| file.sync_all());
         if let Err(error) = written.and_then(|()| Ok(fs::renameat(&self.file, &temporary, &self.file, name)?)) {
             let _ = self.unlink(&temporary);
             return Err(failed(error));

@@ -15,7 +15,7 @@ impl Tree {
 
     pub(super) fn write_hidden(&self, name: &str, bytes: &[u8]) -> Result<()> {
         let (path, name) = split(name);
-        self.writable_container()?.ensure(path)?.write(name, bytes)
+        self.writable_container()?.ensure(path)?.write(name, bytes, None)
     }
 
     pub(super) fn remove_hidden(&self, name: &str) -> Result<()> {

@@ -9,13 +9,16 @@
 //! quarry-md5=MD5-LENGTH    if the writer stated one
 //! ```
 //! An ETag is `INODE-SECONDS.NANOSECONDS-SIZE`. A copy of the folder changes the inodes, and possibly the times.
+//!
+//! A metadata file has the time of its object. Another program's rewrite changes only the object's, and a plain copy of the
+//! folder changes both. Release 0.5.0 did not set that time, so its metadata files always look copied.
 
 use crate::{
     OriginTime, Stored, Upload,
     common::{crc_text, stated_md5, uploaded_as, version_text},
 };
 use quarry_wire::{object::Metadata, version::Version};
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Starts the line with the MD5. Its name is reserved, so no release takes it for a pair of the user.
 const MD5: &str = "quarry-md5=";
@@ -77,6 +80,17 @@ pub(super) fn relation(text: &str, etag: &str) -> Relation {
         (Some((_, size)), Some((_, found))) if size == found => Relation::SameSize,
         _ => Relation::Other,
     }
+}
+
+/// The time that the metadata file of `text` must get.
+pub(super) fn time_of(text: &str) -> Option<SystemTime> {
+    UNIX_EPOCH.checked_add(time_and_size(text.lines().next()?)?.0)
+}
+
+/// Whether the metadata file with `text` and the ETag `own` still has that time. Its object's new time is then from a rewrite.
+pub(super) fn has_kept_time(text: &str, own: &str) -> bool {
+    let times = text.lines().next().and_then(time_and_size).zip(time_and_size(own));
+    times.is_some_and(|((then, _), (now, _))| then == now || is_kept(then, now))
 }
 
 /// Whether the time `now` is a copy of `then`. `tar` and some file systems drop its last digits.

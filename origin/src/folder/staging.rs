@@ -137,7 +137,10 @@ impl Staging {
         let text = metadata::encode(upload, &etag(&stat));
         let name = format!("metadata-{}", hex::encode(random::<8>()));
         let file = self.dir.open(&name, OFlags::WRONLY | OFlags::CREATE)?.ok_or_else(gone)?;
-        file.write_all_at(text.as_bytes(), 0).and_then(|()| file.sync_data()).map_err(failed)?;
+        file.write_all_at(text.as_bytes(), 0)
+            .and_then(|()| file.set_modified(time))
+            .and_then(|()| file.sync_all())
+            .map_err(failed)?;
         Ok(name)
     }
 

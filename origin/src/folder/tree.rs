@@ -6,7 +6,7 @@
 //! ROOT/NAME/.quarry/lock            exclusive for a commit or delete, shared for a head request
 //! ROOT/NAME/.quarry/metadata/XX/ID  see `metadata`; ID is a hash of PREFIX/KEY
 //! ```
-//! Metadata count only for the file that they name or a copy of it, so they never describe another program's. While a
+//! Metadata count only for the file that they name or a copy of it, as far as `metadata` can tell. While a
 //! commit replaces an object, the new metadata is in `ID.next`, so either file has its metadata after a crash.
 //!
 //! The *container* is `ROOT/NAME`. A *commit* links the finished file of an upload under its key. `operations` takes
@@ -114,15 +114,20 @@ impl Tree {
             modified: modified(&stat),
         };
         let (path, name) = self.metadata_place(key);
-        let text =
-            container.find(&path)?.map(|dir| metadata_of(&dir, &name, &file.etag)).transpose()?.unwrap_or_default();
+        let dir = container.find(&path)?;
+        let text = dir.as_ref().map(|dir| metadata_of(dir, &name, &file.etag)).transpose()?.unwrap_or_default();
         let found = match metadata::relation(&text, &file.etag) {
             Relation::Same => Found { object: metadata::apply(&text, file), in_doubt: None },
-            Relation::SameSize => {
+            // Equal CRCs do not prove equal bytes, so they count only after a copy of the whole folder.
+            Relation::SameSize
+                if let Some(dir) = &dir
+                    && let Some(own) = dir.regular(&name)?
+                    && !metadata::has_kept_time(&text, &etag(&own)) =>
+            {
                 let recorded = metadata::apply(&metadata::rebind(&text, &file.etag), file.clone());
                 Found { object: file, in_doubt: Some(recorded) }
             }
-            Relation::Other => Found { object: file, in_doubt: None },
+            Relation::SameSize | Relation::Other => Found { object: file, in_doubt: None },
         };
         // A killed commit may not have synced its link, and this reply lets the cluster drop the pages.
         if let Some((version, _)) = found.object.uploaded_as
@@ -140,7 +145,8 @@ impl Tree {
         }
         let (path, name) = self.metadata_place(key);
         let dir = self.writable_container()?.ensure(&path)?;
-        dir.write(&name, metadata::rebind(&dir.read(&name)?, &recorded.etag).as_bytes())
+        let text = metadata::rebind(&dir.read(&name)?, &recorded.etag);
+        dir.write(&name, text.as_bytes(), metadata::time_of(&text))
     }
 
     pub(super) fn read(&self, key: &ObjectKey, expected: &str, range: Range<u64>) -> Result<Bytes> {
