@@ -2,6 +2,7 @@
 //! caches first, and sends the origin one request for all concurrent callers. That shared request is a *flight*.
 
 use super::{
+    REQUEST_TIMEOUT,
     flights::Flights,
     metadata::{MetadataCache, MissMark, Requested},
     page_cache::{PageCache, PageId},
@@ -45,9 +46,8 @@ use tonic::{Response, Status};
 
 /// Bytes of pages in memory that come from the cache. They have their own budget, so a slow origin does not delay them.
 const CACHE_BUDGET_BYTES: u32 = 16 << 20;
-/// How long a flight waits in a queue that stands still, and then for the origin. Its callers have their own deadlines.
+/// How long a flight waits in a queue that stands still. Its callers have their own deadlines.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(20);
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a flight waits for the cache's disk before it goes on without it.
 const DISK_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -4,45 +4,33 @@
 //! 0.5.0. The CRC of a single page comes with the request. Every client compares that one itself too.
 //!
 //! An object of an earlier release has no page checksums. The node that is asked for its first page *scans* it in the
-//! background, one page at a time, and stores the result for all nodes.
+//! background, and stores the result for all nodes.
 
-use super::{flights::Flights, lru::Lru, page_cache::PageId};
+use super::{
+    REQUEST_TIMEOUT,
+    flights::Flights,
+    lru::Lru,
+    page_cache::PageId,
+    scan::{Queues, scan},
+};
 use crate::origins::{
     failure::{OriginCallError, send},
-    metrics::{self, Operation},
+    metrics::Operation,
     namespaces::{Namespace, Scope},
-    requests::check_writable,
 };
-use futures::FutureExt as _;
 use parking_lot::Mutex;
 use quarry_origin::{ChecksumFile, FailureKind, OriginError, PageChecksums, Stored};
-use quarry_wire::{
-    backoff::Backoff,
-    object::{ObjectKey, PAGE_PAYLOAD_BYTES},
-};
-use std::{
-    ops::Range,
-    sync::{Arc, Weak},
-    time::Duration,
-};
-use tokio::{
-    sync::Semaphore,
-    time::{Instant, sleep},
-};
+use quarry_wire::object::{ObjectKey, PAGE_PAYLOAD_BYTES};
+use std::{sync::Arc, time::Duration};
+use tokio::time::Instant;
 
 const BYTES_MAX: u64 = 16 << 20;
 /// Covers the longest key and the index.
 const ENTRY_BYTES: u64 = 1 << 10;
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// After this long, the node looks again for the result of another node's scan.
 const MISSING_FOR: Duration = Duration::from_secs(2);
 /// How long the read of a cached page waits for that.
 const RECHECK_TIMEOUT: Duration = Duration::from_secs(1);
-/// One server error must not end a scan of thousands of pages.
-const SCAN_RETRIES: u32 = 5;
-const SCAN_RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(8));
-/// The most scans that wait. Further objects are scanned after a later read.
-const SCANS_MAX: usize = 4096;
 
 /// An object under one ETag.
 type Revision = (Scope, ObjectKey, String);
@@ -71,22 +59,11 @@ enum Known {
 }
 
 /// The page checksums of the objects that were read last.
+#[derive(Default)]
 pub(super) struct Verifier {
     known: Mutex<Lru<Revision, Known>>,
     lookups: Flights<Revision, Known>,
-    waiting_scans: Arc<Semaphore>,
-    running_scan: Semaphore,
-}
-
-impl Default for Verifier {
-    fn default() -> Self {
-        Self {
-            known: Mutex::default(),
-            lookups: Flights::default(),
-            waiting_scans: Arc::new(Semaphore::new(SCANS_MAX)),
-            running_scan: Semaphore::new(1),
-        }
-    }
+    scans: Queues,
 }
 
 impl Verifier {
@@ -186,11 +163,11 @@ impl Verifier {
             return;
         }
         let (id, object) = (revision(page), Arc::clone(object));
-        let Ok(place) = Arc::clone(&self.waiting_scans).try_acquire_owned() else { return };
+        let Some(queue) = self.scans.join(page.scope) else { return };
         self.record(id.clone(), Known::Scanning);
         let (verifier, namespace) = (Arc::clone(self), Arc::downgrade(namespace));
         tokio::spawn(async move {
-            let _permits = (place, verifier.running_scan.acquire().await);
+            let _turn = queue.acquire().await;
             match scan(&namespace, &id.1, &object).await {
                 Ok(Some(checksums)) => verifier.record(id, Known::Checksums(Arc::new(checksums))),
                 Ok(None) => {
@@ -201,46 +178,6 @@ impl Verifier {
             }
         });
     }
-}
-
-/// Computes and stores the checksums of `object`. `None` if it is damaged. Ends early if its namespace does.
-async fn scan(
-    namespace: &Weak<Namespace>,
-    key: &ObjectKey,
-    object: &Stored,
-) -> Result<Option<PageChecksums>, OriginCallError> {
-    let deadline = || Instant::now() + REQUEST_TIMEOUT;
-    let ended = || OriginError { kind: FailureKind::Changed, why: "the namespace has changed".to_owned() };
-    let origin = {
-        let namespace = namespace.upgrade().ok_or_else(ended)?;
-        let origin = Arc::clone(namespace.client.get(deadline()).await?);
-        // Without that right, every node would scan again after each restart.
-        check_writable(&namespace, &origin, deadline()).await?;
-        origin
-    };
-    let read = |page: Range<u64>| {
-        let origin = &origin;
-        async move {
-            let mut failures = 0;
-            loop {
-                namespace.upgrade().ok_or_else(ended)?;
-                match send(Operation::Read, deadline(), origin.read(key, &object.etag, page.clone())).await {
-                    Err(error) if error.kind == FailureKind::Unavailable && failures < SCAN_RETRIES => {}
-                    result => return result.inspect(|bytes| metrics::read(bytes.len() as u64)),
-                }
-                sleep(SCAN_RETRY.delay(failures)).await;
-                failures += 1;
-            }
-        }
-    };
-    let checksums = PageChecksums::scan(object, None, read).await?;
-    let stored = match checksums.as_ref().zip(object.uploaded_as) {
-        Some((checksums, (version, _))) => checksums.store(&*origin, key, version).boxed(),
-        None => PageChecksums::report_damage(&*origin, key, object).boxed(),
-    };
-    // This node knows the result either way.
-    let _ = send(Operation::Checksums, deadline(), stored).await;
-    Ok(checksums)
 }
 
 /// Fails unless `found` is the `expected` CRC of `page`.
