@@ -765,8 +765,15 @@ async fn mutated_requests_about_heads_harm_nothing() {
     let swap =
         v1::SwapHeadRequest { namespace, name: name.clone(), expected: 0, content: "head".into(), write_format: 1 };
     send_with_mutants(directory, "/quarry.v1.Heads/SwapHead", &swap, seed).await;
-    let reader =
-        Some(v1::HeadReader { version: 7, server: "server".into(), step: 1, error: "none".into(), refused: 8 });
+    let reader = Some(v1::HeadReader {
+        version: 7,
+        server: "server".into(),
+        step: 1,
+        error: "none".into(),
+        refused: 8,
+        follows: "prod".into(),
+        lags: false,
+    });
     let owner = vec![1; 16].into();
     let watch = v1::WatchHeadRequest { namespace, name: name.clone(), known: 1, wait_ms: 1, owner, number: 1, reader };
     send_with_mutants(directory, "/quarry.v1.Heads/WatchHead", &watch, seed).await;

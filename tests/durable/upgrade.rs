@@ -5,9 +5,9 @@
 
 use crate::support::{assert_values, crash, put_all};
 use quarry_client::{
-    Client, Cluster, LocalPath, Namespace, NamespaceSpec, Objects, ObjectsSpec, Options,
+    Client, Cluster, LocalPath, Namespace, NamespaceError, NamespaceSpec, Objects, ObjectsSpec, Options,
     blocks::{BlockClient, BlockKey, BlockOptions, Group},
-    weights::{Layout, Rewind, Slice, Tensor, VersionId, Weights},
+    weights::{Layout, Rewind, Slice, Tensor, VersionId, Weights, WeightsError},
 };
 use quarry_local::{LocalCluster, built_binary};
 use quarry_tests::{
@@ -280,6 +280,29 @@ async fn assert_served_version_stays(cluster: &TestCluster, is_finished: bool) {
     assert_eq!(activated.stderr.contains("update this client"), is_finished, "{activated:?}");
 }
 
+/// Tags and copies need a finished upgrade. The last release then reads such a model, but can delete no version of it.
+async fn assert_tagged_version_stays(cluster: &TestCluster, is_finished: bool) {
+    let (client, name) = (cluster.patient_client().await, format!("tagged-{is_finished}"));
+    let weights = client.weights("values", &name).await.unwrap();
+    let first = publish(&weights, 1).await;
+    let release = client.weights("values", "release").await.unwrap();
+    let copied = release.copy(&weights.open(first).await.unwrap(), Rewind::Refuse).await;
+    for result in [weights.tag(first, "prod").await, copied.map(drop)] {
+        let is_refused = matches!(result, Err(WeightsError::Namespace(NamespaceError::UpgradeUnfinished)));
+        assert!(if is_finished { result.is_ok() } else { is_refused }, "{result:?}");
+    }
+    publish(&weights, 2).await;
+    publish(&weights, 3).await;
+
+    let (file, url) = (cluster.cluster_file(), format!("quarry://values/{name}"));
+    for words in [&["weights", "activate", &url, "2"][..], &["weights", "rm", &url]] {
+        let changed = Build::Released.run(&file, "quarry", words).await;
+        assert_eq!(changed.stderr.contains("update this client"), is_finished, "{changed:?}");
+    }
+    let listed = Build::Released.run(&file, "quarry", &["weights", "ls", &url, "--output", "json"]).await;
+    assert_eq!(listed.json()[0]["versions"][2]["state"] == "kept", is_finished, "{listed:?}");
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs the last release: cargo xtask upgrade"]
 async fn the_last_release_is_updated_and_rolled_back_under_load() {
@@ -308,8 +331,10 @@ async fn the_last_release_is_updated_and_rolled_back_under_load() {
             assert!(hashes["groups"].as_array().unwrap().iter().all(|it| it["verdict"] == "same"), "{hashes}");
         }
         assert_served_version_stays(&cluster, false).await;
+        assert_tagged_version_stays(&cluster, false).await;
         assert_eq!(cluster.raft_admin(&["finish-upgrade"]).await.expect_success()["state_version"], 14);
         assert_served_version_stays(&cluster, true).await;
+        assert_tagged_version_stays(&cluster, true).await;
         load.wait_for_progress().await;
         load.is_stopped.set(true);
     };

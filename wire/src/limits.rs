@@ -114,19 +114,21 @@ pub const NAMESPACE_NAME_BYTES_MAX: usize = 64;
 pub const HEAD_NAME_BYTES_MAX: usize = 128;
 /// Maximum content of a head. Leaders of release 0.5.0 take 2,048 bytes, so a larger one needs a write format.
 pub const HEAD_BYTES_MAX: usize = 8192;
+/// From this write format on, only a client that knows a head's format may remove it. Such a head may have tags.
+pub const WRITE_FORMAT_GUARDS_REMOVAL: u32 = 2;
 /// Maximum heads of one namespace.
 pub const HEADS_PER_NAMESPACE_MAX: usize = 1024;
 /// Maximum holds and servers of all heads of one namespace.
 pub const READERS_PER_NAMESPACE_MAX: usize = 12_000;
 /// Maximum length of the name under which a server reports.
 pub const SERVER_NAME_BYTES_MAX: usize = 100;
-/// Maximum length of the error that a server reports.
+/// Maximum length of the error that a server reports, together with the name of the version that it follows.
 pub const READER_ERROR_BYTES_MAX: usize = 200;
 /// How long the directory's leader remembers a reader of a head that does not renew its entry.
 pub const READER_TTL: Duration = Duration::from_secs(15);
-// One reply lists all readers of a head. An entry has at most 32 further bytes.
+// One reply lists all readers of a head. An entry has at most 44 further bytes.
 const _: () =
-    assert!(READERS_PER_NAMESPACE_MAX * (SERVER_NAME_BYTES_MAX + READER_ERROR_BYTES_MAX + 32) < MESSAGE_BYTES_MAX);
+    assert!(READERS_PER_NAMESPACE_MAX * (SERVER_NAME_BYTES_MAX + READER_ERROR_BYTES_MAX + 44) < MESSAGE_BYTES_MAX);
 /// The oldest protocol version that this build supports. Release 0.5.0 is the first with version 2.
 pub const PROTOCOL_MIN: u32 = 2;
 /// The newest protocol version that this build supports.

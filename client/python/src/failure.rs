@@ -248,10 +248,11 @@ impl From<WeightsError> for Exception {
             WeightsError::Get(get) => return get.into(),
             WeightsError::Delete(delete) => return delete.into(),
             WeightsError::Invalid { .. } => Kind::InvalidArgument,
-            WeightsError::Fenced { .. } | WeightsError::Superseded { .. } | WeightsError::StepBehind { .. } => {
-                Kind::Conflict
-            }
-            WeightsError::NotFound { .. } => Kind::VersionNotFound,
+            WeightsError::Fenced { .. }
+            | WeightsError::Superseded { .. }
+            | WeightsError::StepBehind { .. }
+            | WeightsError::Tagged { .. } => Kind::Conflict,
+            WeightsError::NotFound { .. } | WeightsError::UnknownName { .. } => Kind::VersionNotFound,
             WeightsError::Lost { .. } => Kind::Lost,
             WeightsError::NoSpace { shortage: PutError::NoSpace { retry_after: Some(_), .. }, .. } => {
                 return Self::transient(Kind::NoSpace, error);

@@ -10,10 +10,12 @@ use crate::{
 };
 use futures::FutureExt as _;
 use parking_lot::Mutex;
-use pyo3::prelude::*;
-use quarry_client::weights::{self, Attempt, Part, Rewind, ServerInfo, Slice, VersionId, VersionInfo, WeightsError};
+use pyo3::{prelude::*, pybacked::PyBackedBytes};
+use quarry_client::weights::{
+    self, Attempt, Files, Part, Rewind, ServerInfo, Slice, VersionId, VersionInfo, VersionName, WeightsError,
+};
 use serde::de::DeserializeOwned;
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 #[pyclass(frozen, module = "quarry_store._native")]
 pub(crate) struct Weights(ProcessLocal<weights::Weights>);
@@ -47,9 +49,12 @@ impl Weights {
         self.call(|it| async move { it.write(attempt, &layout, rank, &sources).await })
     }
 
-    fn commit(&self, attempt: &str, plan: &Plan) -> PyResult<Call> {
+    #[pyo3(signature = (attempt, plan, files = BTreeMap::new()))]
+    fn commit(&self, attempt: &str, plan: &Plan, files: BTreeMap<String, PyBackedBytes>) -> PyResult<Call> {
+        let files =
+            Files::new(files.into_iter().map(|(name, bytes)| (name, bytes.to_vec()))).map_err(Exception::from)?;
         let (attempt, layout) = (parse(attempt)?, Arc::clone(&plan.layout));
-        self.call(|it| async move { Ok(Version::from(it.commit(attempt, &layout).await?)) })
+        self.call(|it| async move { Ok(Version::from(it.commit_with_files(attempt, &layout, &files).await?)) })
     }
 
     fn abort(&self, attempt: &str) -> PyResult<Call> {
@@ -58,8 +63,28 @@ impl Weights {
     }
 
     fn activate(&self, version: &str) -> PyResult<Call> {
-        let id = id(version)?;
-        self.call(|it| async move { it.activate(id).await })
+        let name = name(version)?;
+        self.call(|it| async move { it.activate(kept(&it, name).await?).await })
+    }
+
+    fn tag(&self, version: &str, tag: String) -> PyResult<Call> {
+        let name = name(version)?;
+        self.call(|it| async move { it.tag(kept(&it, name).await?, &tag).await })
+    }
+
+    fn untag(&self, tag: String) -> PyResult<Call> {
+        self.call(|it| async move { it.untag(&tag).await })
+    }
+
+    fn tags(&self) -> PyResult<Call> {
+        let fields = |(tag, version)| (tag, Version::from(version));
+        self.call(|it| async move { Ok(BTreeMap::<String, _>::from_iter(it.tags().await?.into_iter().map(fields))) })
+    }
+
+    /// What the handle follows instead of the current version, and whether that is a pin.
+    fn follows(&self) -> PyResult<(Option<String>, bool)> {
+        let follows = self.0.get()?.follows();
+        Ok((follows.map(ToString::to_string), follows.and_then(VersionName::pinned_step).is_some()))
     }
 
     fn versions(&self) -> PyResult<Call> {
@@ -67,33 +92,35 @@ impl Weights {
     }
 
     fn watch(&self, after: Option<&str>, timeout: f64) -> PyResult<Call> {
-        let (after, timeout) = (after.map(id).transpose()?, span("timeout", timeout)?);
-        self.call(|it| async move { Ok(Version::from(it.watch(after, timeout).await?)) })
+        let (after, timeout) = (after.map(name).transpose()?, span("timeout", timeout)?);
+        self.call(|it| async move { Ok(Version::from(it.watch(reached(&it, after).await?, timeout).await?)) })
     }
 
     fn wait(&self, after: Option<&str>, timeout: f64) -> PyResult<Call> {
-        let (after, timeout) = (after.map(id).transpose()?, span("timeout", timeout)?);
-        self.call(|it| async move { it.wait(after, timeout).await.map(Hold::new) })
+        let (after, timeout) = (after.map(name).transpose()?, span("timeout", timeout)?);
+        self.call(|it| async move { it.wait(reached(&it, after).await?, timeout).await.map(Hold::new) })
     }
 
     fn open(&self, version: &str) -> PyResult<Call> {
-        let id = id(version)?;
-        self.call(|it| async move { it.open(id).await.map(Hold::new) })
+        let name = name(version)?;
+        self.call(|it| async move { it.open(kept(&it, name).await?).await.map(Hold::new) })
     }
 
     fn report(&self, server: String) -> PyResult<Call> {
         self.call(|it| async move { Ok(Reporter(ProcessLocal::new(Mutex::new(Some(it.report(&server).await?))))) })
     }
 
-    /// The name, version and error of each server.
+    /// The name, version and error of each server, and what it follows.
     fn servers(&self) -> PyResult<Call> {
-        let fields = |it: ServerInfo| (it.name, it.version.map(|id| id.to_string()), it.error);
+        let fields = |it: ServerInfo| {
+            (it.name, it.version.map(|id| id.to_string()), it.error, it.follows.map(|name| name.to_string()))
+        };
         self.call(|it| async move { Ok(Vec::from_iter(it.servers().await?.into_iter().map(fields))) })
     }
 
     fn wait_until_served(&self, version: Option<&str>, servers: usize, timeout: f64) -> PyResult<Call> {
-        let (version, timeout) = (version.map(id).transpose()?, span("timeout", timeout)?);
-        self.call(|it| async move { it.wait_until_served(version, servers, timeout).await })
+        let (version, timeout) = (version.map(name).transpose()?, span("timeout", timeout)?);
+        self.call(|it| async move { it.wait_until_served(reached(&it, version).await?, servers, timeout).await })
     }
 }
 
@@ -141,6 +168,16 @@ impl Hold {
     /// The name, type and shape of each tensor.
     fn tensors(&self) -> PyResult<Vec<(String, String, Vec<usize>)>> {
         Ok(self.held()?.tensors().iter().cloned().map(|it| (it.name, it.dtype, it.shape)).collect())
+    }
+
+    fn file_names(&self) -> PyResult<Vec<String>> {
+        Ok(self.held()?.file_names().map(str::to_owned).collect())
+    }
+
+    fn files(&self) -> PyResult<Call> {
+        let held = self.held()?;
+        let owned = |files: Files| BTreeMap::from_iter(files.iter().map(|(name, it)| (name.to_owned(), it.to_vec())));
+        Call::new(None, async move { Ok(owned(held.files().await?)) }.boxed())
     }
 
     /// Batches of parts of the slices. A part is the index of its slice, and its ends in each dimension of the tensor.
@@ -205,7 +242,31 @@ impl From<VersionInfo> for Version {
 }
 
 fn id(text: &str) -> Result<VersionId, Exception> {
-    Ok(text.parse()?)
+    Ok(text.parse().map_err(WeightsError::from)?)
+}
+
+fn name(text: &str) -> Result<VersionName, Exception> {
+    Ok(text.parse().map_err(WeightsError::from)?)
+}
+
+async fn kept(weights: &weights::Weights, name: VersionName) -> Result<VersionId, WeightsError> {
+    match name {
+        VersionName::Id(id) => Ok(id),
+        name => Ok(weights.find(&name).await?.id),
+    }
+}
+
+/// The version from which a wait counts. Like an ID, its step may be retired.
+async fn reached(weights: &weights::Weights, name: Option<VersionName>) -> Result<Option<VersionId>, WeightsError> {
+    let Some(name) = name else { return Ok(None) };
+    match kept(weights, name).await {
+        Err(WeightsError::UnknownName { name: VersionName::Step(step), .. })
+            if weights.versions().await?.last().is_some_and(|current| current.id.step > step) =>
+        {
+            Ok(Some(VersionId { step, random: 0 }))
+        }
+        id => id.map(Some),
+    }
 }
 
 fn parse<T: DeserializeOwned>(json: &str) -> Result<T, Exception> {

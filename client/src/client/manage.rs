@@ -337,7 +337,8 @@ async fn clear_progress(
 async fn remove_heads(session: &Session, NamespaceId(namespace): NamespaceId) -> Result<(), NamespaceError> {
     let list = rpc::list_heads(&v1::ListHeadsRequest { namespace });
     for head in session.control.call_leader(DIRECTORY, list, session.deadline()?).await?.heads {
-        let request = v1::SwapHeadRequest { namespace, name: head.name, expected: head.revision, ..Default::default() };
+        let v1::Head { name, revision: expected, write_format, .. } = head;
+        let request = v1::SwapHeadRequest { namespace, name, expected, write_format, ..Default::default() };
         session.control.call_leader(DIRECTORY, rpc::swap_head(&request), session.deadline()?).await?;
     }
     Ok(())

@@ -4,8 +4,10 @@
 //! if that head does not name it. A later hold sees the retirement and gives up. Any client may therefore collect at any
 //! time, even a fenced one.
 
-use super::{error::WeightsError, head::Attempt, model::Model};
+use super::{error::WeightsError, model::Model};
 use crate::boxed;
+use quarry_head::Attempt;
+use quarry_proto::v1;
 use quarry_wire::limits::KEYS_PER_CALL_MAX;
 use std::time::Duration;
 
@@ -31,12 +33,13 @@ impl Model {
         let known = self.readers().await?;
         let mut left = Left { unsure_for: Duration::from_millis(known.unsure_for_ms.into()), ..Left::default() };
         for attempt in retired {
-            if known.readers.iter().any(|it| it.server.is_empty() && it.version == attempt.id.random) {
+            if is_held(&known, attempt) {
                 left.held += 1;
             } else if attempt.revision <= known.unsure_up_to {
                 left.unsure += 1;
             } else {
-                for keys in self.keys_in(&self.keys.folder(attempt)).await?.chunks(KEYS_PER_CALL_MAX) {
+                let values = self.values_in(&self.keys.folder(attempt)).await?;
+                for keys in Vec::from_iter(values.into_iter().map(|it| it.key)).chunks(KEYS_PER_CALL_MAX) {
                     self.namespace.delete_many(keys).await.into_iter().try_for_each(|result| result.map(drop))?;
                 }
             }
@@ -45,7 +48,7 @@ impl Model {
     }
 
     /// The versions and attempts that have values. It lists one key of each.
-    async fn stored(&self) -> Result<Vec<Attempt>, WeightsError> {
+    pub(super) async fn stored(&self) -> Result<Vec<Attempt>, WeightsError> {
         let mut attempts = Vec::new();
         let mut after = None;
         loop {
@@ -58,4 +61,8 @@ impl Model {
             }
         }
     }
+}
+
+pub(super) fn is_held(known: &v1::ListReadersReply, attempt: Attempt) -> bool {
+    known.readers.iter().any(|it| it.server.is_empty() && it.version == attempt.id.random)
 }

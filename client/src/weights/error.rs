@@ -1,7 +1,7 @@
 //! The errors of live weights.
 
-use super::head::VersionId;
 use crate::error::{CallError, DeleteError, GetError, NamespaceError, PutError};
+use quarry_head::{HeadError, VersionId, VersionName};
 use quarry_proto::cause::Cause;
 
 /// Why a call about weights failed.
@@ -43,6 +43,22 @@ pub enum WeightsError {
         model: String,
         /// The version that was asked for.
         version: Option<VersionId>,
+    },
+    /// No kept version has this step or tag.
+    #[error("the model {model:?} keeps no version with the {} {name}", if name.pinned_step().is_some() { "step" } else { "tag" })]
+    UnknownName {
+        /// The model's name.
+        model: String,
+        /// The step or the tag.
+        name: VersionName,
+    },
+    /// A model with tags cannot be removed.
+    #[error("the model {model:?} has tagged versions: first remove the tags {}", tags.join(", "))]
+    Tagged {
+        /// The model's name.
+        model: String,
+        /// Its tags.
+        tags: Vec<String>,
     },
     /// Some values of the version have no copy left.
     #[error("version {version} is lost, because some of its values have no copy left: publish it again")]
@@ -103,6 +119,28 @@ pub enum WeightsError {
 impl WeightsError {
     pub(super) fn invalid(why: impl Into<String>) -> Self {
         Self::Invalid { why: why.into() }
+    }
+
+    /// The refusal of the head of `model`.
+    pub(super) fn of_head(model: &str, error: HeadError) -> Self {
+        let model = model.to_owned();
+        match error {
+            HeadError::Invalid(why) => Self::Invalid { why },
+            HeadError::Fenced => Self::Fenced { model },
+            HeadError::Superseded(step) => Self::Superseded { step },
+            HeadError::StepBehind { step, current } => Self::StepBehind { step, current },
+            HeadError::NotFound(VersionName::Id(id)) => Self::NotFound { model, version: Some(id) },
+            HeadError::NotFound(name) => Self::UnknownName { model, name },
+            HeadError::Tagged(tags) => Self::Tagged { model, tags },
+            HeadError::Unreadable(why) => Self::Unreadable { what: "the model's head", why },
+        }
+    }
+}
+
+/// For a name that does not parse, or a head that does not decode.
+impl From<HeadError> for WeightsError {
+    fn from(error: HeadError) -> Self {
+        Self::of_head("", error)
     }
 }
 

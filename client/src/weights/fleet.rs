@@ -1,6 +1,6 @@
 //! Judges the reports of a model's servers for a wait: which have the version, which refuse it, and how to say so. No I/O.
 
-use super::head::{Head, VersionId};
+use quarry_head::{Head, VersionId, VersionName};
 use quarry_proto::v1;
 use std::collections::BTreeSet;
 
@@ -17,16 +17,40 @@ pub struct ServerInfo {
     pub version: Option<VersionId>,
     /// Why it could not switch to a newer version. Empty if it has not failed.
     pub error: String,
+    /// What it follows instead of the current version.
+    pub follows: Option<VersionName>,
+    /// Whether it keeps up with that.
+    pub state: ServerState,
     /// The random number of a version that it will never take, or 0.
     refused: u64,
+}
+
+/// Whether a server keeps up with what it follows.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum ServerState {
+    /// It has that version, or has not been behind for long.
+    Serving,
+    /// It has been behind for a minute without a switch, or has failed to switch.
+    Lagging,
+    /// It will never take that version.
+    Refusing,
+    /// It has stopped reporting without closing its reporter.
+    Silent,
 }
 
 impl ServerInfo {
     /// The servers among `readers`, which are sorted by name. A restarted server has a second entry until the old one
     /// expires, so only the first of each name counts.
     pub(super) fn list(readers: Vec<v1::HeadReader>) -> Vec<Self> {
-        let describe = |v1::HeadReader { version: random, server: name, step, error, refused }| Self {
+        let describe = |v1::HeadReader { version: random, server: name, step, error, refused, follows, lags }| Self {
             name,
+            follows: follows.parse().ok(),
+            state: match (refused, lags) {
+                (1.., _) => ServerState::Refusing,
+                (0, true) => ServerState::Lagging,
+                (0, false) => ServerState::Serving,
+            },
             version: (random != 0).then_some(VersionId { step, random }),
             error,
             refused,
@@ -49,7 +73,7 @@ impl ServerInfo {
 pub(super) struct Tally<'a> {
     wanted: usize,
     serving: usize,
-    /// The servers that refuse the current version, which is the only one that they try.
+    /// The servers that refuse the version that they follow, which is the only one that they try.
     refusing: Vec<&'a ServerInfo>,
     /// The others that lack the version.
     behind: Vec<&'a ServerInfo>,
@@ -59,6 +83,8 @@ pub(super) struct Tally<'a> {
 
 impl<'a> Tally<'a> {
     /// For a wait until `wanted` servers serve `version` or a later one. `known` has the names of earlier reports.
+    ///
+    /// A tag may move back, so no version is later for the servers of one.
     pub(super) fn new(
         head: &Head,
         version: VersionId,
@@ -66,8 +92,14 @@ impl<'a> Tally<'a> {
         servers: &'a [ServerInfo],
         known: &'a BTreeSet<String>,
     ) -> Self {
-        let lacks = |server: &&ServerInfo| !server.version.is_some_and(|id| head.is_at_least(id, version));
-        let refuses = |server: &&ServerInfo| head.current().is_some_and(|current| server.refused == current.id.random);
+        let lacks = |server: &&ServerInfo| match (server.version, &server.follows) {
+            (Some(id), None) => !head.is_at_least(id, version),
+            (served, _) => served != Some(version),
+        };
+        let refuses = |server: &&ServerInfo| {
+            let followed = server.follows.as_ref().map_or_else(|| head.current(), |name| head.find(name).ok());
+            followed.is_some_and(|it| server.refused == it.id.random)
+        };
         let (refusing, behind): (Vec<_>, Vec<_>) = servers.iter().filter(lacks).partition(refuses);
         let silent = known.iter().filter(|name| servers.binary_search_by(|it| it.name.cmp(name)).is_err()).collect();
         Self { wanted, serving: servers.len() - refusing.len() - behind.len(), refusing, behind, silent }
@@ -107,11 +139,22 @@ impl<'a> Tally<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::weights::head::tests::{published, version};
+    use quarry_head::{Attempt, Reports, Rewind, Trainer, VersionInfo};
+
+    fn version(step: u64) -> VersionInfo {
+        VersionInfo::new(Attempt { id: VersionId { step, random: step + 100 }, revision: step }, 8, 0, 2, 1)
+    }
+
+    fn published(steps: &[u64]) -> Head {
+        let trainer = Trainer { claim: 1, has_claimed: true };
+        steps.iter().map(|step| version(*step)).fold(Head::default(), |head, it| {
+            head.begin(trainer, it.id, Rewind::Refuse).unwrap().commit(trainer, it, &Reports::default()).unwrap()
+        })
+    }
 
     fn reader(name: &str, step: u64, error: &str) -> v1::HeadReader {
         let (server, error) = (name.to_owned(), error.to_owned());
-        v1::HeadReader { server, version: version(step).id.random, step, error, refused: 0 }
+        v1::HeadReader { server, version: version(step).id.random, step, error, ..Default::default() }
     }
 
     /// A server of step 1.
@@ -138,6 +181,17 @@ mod tests {
         assert_eq!([1, 2, 3].map(|wanted| judge(wanted, &readers).1), [false, true, true]);
         assert_eq!(judge(2, &[refusing("a", 3), reader("b", 1, "the cluster is down")]), (false, false));
         assert_eq!(judge(1, &[]), (false, false));
+    }
+
+    #[test]
+    fn a_server_of_a_tag_that_has_moved_back_counts_only_with_that_version() {
+        let (head, known) = (published(&[1, 2]).tag(version(1).id, "prod").unwrap(), BTreeSet::new());
+        let is_reached = |step| {
+            let servers =
+                ServerInfo::list(vec![v1::HeadReader { follows: "prod".to_owned(), ..reader("a", step, "") }]);
+            Tally::new(&head, version(1).id, 1, &servers, &known).is_reached()
+        };
+        assert_eq!([1, 2].map(is_reached), [true, false]);
     }
 
     #[test]

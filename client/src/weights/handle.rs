@@ -2,18 +2,20 @@
 
 use super::{
     error::WeightsError,
-    fleet::{ServerInfo, Tally},
-    head::{VersionId, VersionInfo},
+    fleet::{ServerInfo, ServerState, Tally},
     held::HeldVersion,
-    keys::Keys,
     model::Model,
     readers::Reporter,
 };
 use crate::{boxed, client::Client, namespace::Namespace, objects::ObjectError, session::control::DIRECTORY};
 use parking_lot::Mutex;
+use quarry_head::{Head, HeadError, Keys, VersionId, VersionInfo, VersionName};
 use quarry_proto::{rpc, v1};
 use quarry_wire::grant::Class;
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 use tokio::time::{Instant, sleep};
 
 /// A wait for readers asks again after a tenth of its time so far, within these bounds.
@@ -33,11 +35,18 @@ pub struct Weights {
 impl Client {
     /// Opens a model in a namespace of the class `memory` or `durable`. The model need not have a version yet.
     ///
+    /// The handle *follows* the current version. With `MODEL@TAG` it follows that tag, and with `MODEL@STEP` or `MODEL@ID`
+    /// it stays with one version.
+    ///
     /// # Errors
     /// [`WeightsError::Invalid`] for an unusable name or another class; otherwise as for [`namespace`](Self::namespace).
     #[boxed]
     pub async fn weights(&self, namespace: &str, model: &str) -> Result<Weights, WeightsError> {
-        let name = model.trim_end_matches('/').to_owned();
+        let model = model.trim_end_matches('/');
+        let (name, follows) = match model.split_once('@') {
+            Some((name, follows)) => (name.trim_end_matches('/').to_owned(), Some(follows.parse()?)),
+            None => (model.to_owned(), None),
+        };
         let keys = Keys::new(&name)?;
         let namespace = self.namespace_of_weights(namespace).await?.patient();
         let window = {
@@ -46,7 +55,8 @@ impl Client {
             *known = Arc::downgrade(&window);
             window
         };
-        let model = Model { namespace, name, keys, window, known_servers: Mutex::default() };
+        let model =
+            Model { namespace, name, keys, follows, pin: OnceLock::new(), window, known_servers: Mutex::default() };
         Ok(Weights { model: Arc::new(model) })
     }
 
@@ -89,12 +99,47 @@ impl Weights {
         &self.model.name
     }
 
+    /// What the handle follows instead of the current version.
+    #[must_use]
+    pub fn follows(&self) -> Option<&VersionName> {
+        self.model.follows.as_ref()
+    }
+
+    /// The kept version with this step, ID or tag.
+    ///
+    /// # Errors
+    /// [`WeightsError::NotFound`], [`WeightsError::UnknownName`]; [`WeightsError::Invalid`] if several have the step.
+    pub async fn find(&self, name: &VersionName) -> Result<VersionInfo, WeightsError> {
+        self.model.read().await?.head.find(name).map_err(|error| self.model.refused(error))
+    }
+
+    /// Holds the version that the handle follows, without a wait for one.
+    ///
+    /// # Errors
+    /// As for [`find`](Self::find), and [`WeightsError::Lost`].
+    #[boxed]
+    pub async fn open_followed(&self) -> Result<HeldVersion, WeightsError> {
+        loop {
+            let version = self.followed(&self.model.read().await?.head)?;
+            if let Some(held) = HeldVersion::open(&self.model, version.id).await? {
+                return Ok(held);
+            }
+        }
+    }
+
+    fn followed(&self, head: &Head) -> Result<VersionInfo, WeightsError> {
+        self.model.followed(head)?.ok_or_else(|| match self.follows() {
+            Some(name) => self.model.refused(HeadError::NotFound(name.clone())),
+            None => self.model.not_found(None),
+        })
+    }
+
     /// The kept versions. The current one is last.
     ///
     /// # Errors
     /// A failed call.
     pub async fn versions(&self) -> Result<Vec<VersionInfo>, WeightsError> {
-        Ok(self.model.read().await?.head.versions)
+        Ok(self.model.read().await?.head.versions().to_vec())
     }
 
     /// Checks that the cluster still has all values of a kept version.
@@ -110,10 +155,10 @@ impl Weights {
         Err(WeightsError::Lost { version: version.id })
     }
 
-    /// Waits until the model has a current version other than `after`, and returns that.
+    /// Waits until the handle follows a version other than `after`, and returns that.
     ///
     /// # Errors
-    /// [`WeightsError::Timeout`], or a failed call.
+    /// [`WeightsError::Timeout`], or a failed call. As for [`find`](Self::find) if the model is past a pinned version.
     #[boxed]
     pub async fn watch(&self, after: Option<VersionId>, timeout: Duration) -> Result<VersionInfo, WeightsError> {
         let until = Instant::now() + timeout.min(WAIT_MAX);
@@ -121,13 +166,14 @@ impl Weights {
         let mut known = u64::MAX;
         loop {
             let seen = self.model.watch(known, until).await?;
-            if let Some(current) = seen.head.current().filter(|current| Some(current.id) != after) {
+            if let Some(current) = self.model.followed(&seen.head)?.filter(|current| Some(current.id) != after) {
                 return Ok(current);
             }
             if Instant::now() >= until {
                 let after = after.map_or_else(String::new, |id| format!(" after {id}"));
+                let name = self.follows().map_or_else(String::new, |name| format!(" @{name}"));
                 return Err(WeightsError::Timeout {
-                    what: format!("the model {:?} got no version{after} in time", self.name()),
+                    what: format!("the model {:?} got no version{name}{after} in time", self.name()),
                 });
             }
             known = seen.revision;
@@ -176,8 +222,21 @@ impl Weights {
         Ok(ServerInfo::list(self.model.readers().await?.readers))
     }
 
-    /// Waits until `count` servers with different names serve `version` or a later one. The default is the version that is
-    /// current at the call.
+    /// The last reports of the servers that have fallen silent within ten minutes, and not returned.
+    ///
+    /// # Errors
+    /// A failed call.
+    #[boxed]
+    pub async fn silent_servers(&self) -> Result<Vec<ServerInfo>, WeightsError> {
+        let mut servers = ServerInfo::list(self.model.readers().await?.silent);
+        for server in &mut servers {
+            server.state = ServerState::Silent;
+        }
+        Ok(servers)
+    }
+
+    /// Waits until `count` servers with different names serve `version` or a later one. The default is the version that the
+    /// handle follows at the call. Only servers that follow the same count.
     ///
     /// # Errors
     /// [`WeightsError::Lost`] if the current version is lost first. [`WeightsError::Refused`] as soon as servers refuse it for
@@ -197,9 +256,10 @@ impl Weights {
             // The head is read last, so no report is about a version that is newer than it.
             let reports = model.readers().await?;
             let head = model.read().await?.head;
-            let current = head.current().ok_or_else(|| model.not_found(None))?;
+            let current = self.followed(&head)?;
             let version = *version.get_or_insert(current.id);
-            let servers = ServerInfo::list(reports.readers);
+            let mut servers = ServerInfo::list(reports.readers);
+            servers.retain(|server| server.follows == model.follows);
             let names = || servers.iter().map(|server| server.name.clone());
             known.extend(names());
             let tally = Tally::new(&head, version, count, &servers, &known);

@@ -2,25 +2,28 @@
 
 use super::{
     error::WeightsError,
-    head::{VersionId, VersionInfo},
+    files::{self, Files},
     index::PackIndex,
     layout::Layout,
     model::Model,
     parts::Part,
+    publish::PART_BYTES,
     read::present,
     readers::Entry,
     tensor::{Slice, Tensor},
 };
 use crate::boxed;
+use quarry_head::{Attempt, VersionId, VersionInfo};
 use quarry_proto::v1;
+use quarry_wire::key::Key;
 use std::sync::Arc;
 
 /// A version that is not collected until this is dropped, or the client has not reached the meta nodes for 15 s.
 #[derive(Debug)]
 pub struct HeldVersion {
-    model: Arc<Model>,
+    pub(super) model: Arc<Model>,
     info: VersionInfo,
-    layout: Layout,
+    pub(super) layout: Layout,
     index: PackIndex,
     _hold: Entry,
 }
@@ -32,11 +35,7 @@ impl HeldVersion {
         let (hold, seen) = Entry::open(model, v1::HeadReader { version: id.random, ..Default::default() }).await?;
         let Some(info) = seen.head.version(id) else { return Ok(None) };
         let keys = Vec::from_iter((0..info.manifest_parts).map(|part| model.keys.manifest(info.attempt(), part)));
-        let mut manifest = Vec::new();
-        for part in model.namespace.cached().get_many(&keys).await {
-            manifest.extend_from_slice(&present(info.attempt(), part)?.bytes);
-        }
-        let layout = Layout::decode(&manifest)?;
+        let layout = Layout::decode(&joined(model, info.attempt(), &keys).await?)?;
         Ok(Some(Self { model: Arc::clone(model), info, index: PackIndex::new(&layout), layout, _hold: hold }))
     }
 
@@ -50,6 +49,30 @@ impl HeldVersion {
     #[must_use]
     pub fn tensors(&self) -> &[Tensor] {
         self.layout.tensors()
+    }
+
+    /// The names of its small files.
+    pub fn file_names(&self) -> impl Iterator<Item = &str> {
+        self.layout.manifest.files.keys().map(String::as_str)
+    }
+
+    /// Whether it has only an adapter, which its file `adapter_config.json` describes.
+    #[must_use]
+    pub fn is_adapter(&self) -> bool {
+        files::is_adapter(&self.layout.manifest.files)
+    }
+
+    /// Reads its small files.
+    ///
+    /// # Errors
+    /// [`WeightsError::Lost`], or a failed get.
+    #[boxed]
+    pub async fn files(&self) -> Result<Files, WeightsError> {
+        let (lengths, attempt) = (&self.layout.manifest.files, self.info.attempt());
+        let parts = lengths.values().sum::<usize>().div_ceil(PART_BYTES);
+        let keys = Vec::from_iter((0..parts).map(|part| self.model.keys.files(attempt, part)));
+        Files::split(lengths, joined(&self.model, attempt, &keys).await?.into())
+            .ok_or(WeightsError::Lost { version: attempt.id })
     }
 
     /// Cuts `slices` into batches of parts, for a reader that passes them through a small buffer with one
@@ -79,4 +102,13 @@ impl HeldVersion {
         let targets = Vec::from_iter(targets.iter_mut().map(|(slice, memory)| (&*slice, memory.as_mut())));
         Box::pin(self.model.read_packs(self.info.attempt(), &self.layout, &self.index, targets)).await
     }
+}
+
+/// The values of `keys`, back to back.
+async fn joined(model: &Model, attempt: Attempt, keys: &[Key]) -> Result<Vec<u8>, WeightsError> {
+    let mut bytes = Vec::new();
+    for part in model.namespace.cached().get_many(keys).await {
+        bytes.extend_from_slice(&present(attempt, part)?.bytes);
+    }
+    Ok(bytes)
 }

@@ -5,6 +5,7 @@
 
 use super::{
     error::WeightsError,
+    files::{self, Files, Lengths},
     region::Region,
     tensor::{Slice, Tensor},
 };
@@ -40,6 +41,9 @@ pub(super) struct Manifest {
     pub(super) pack_bytes: usize,
     pub(super) tensors: Vec<Tensor>,
     pub(super) series: Vec<Series>,
+    /// Readers of release 0.5.0 ignore these.
+    #[serde(default, skip_serializing_if = "Lengths::is_empty")]
+    pub(super) files: Lengths,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -83,7 +87,8 @@ impl Layout {
         let pack_bytes =
             (loads.iter().sum::<usize>() / PACKS).next_power_of_two().clamp(PACK_BYTES_MIN, PACK_BYTES_MAX);
         let tensors = tensors.into_iter().map(|(tensor, _)| tensor.clone()).collect();
-        Self::new(Manifest { format: FORMAT, pack_bytes, tensors, series }).map_err(WeightsError::invalid)
+        Self::new(Manifest { format: FORMAT, pack_bytes, tensors, series, files: Lengths::new() })
+            .map_err(WeightsError::invalid)
     }
 
     /// Divides whole tensors into groups of about `bytes`, for one process that writes each in turn as a rank.
@@ -137,8 +142,9 @@ impl Layout {
         Ok(index)
     }
 
-    pub(super) fn encode(&self) -> Vec<u8> {
-        serde_json::to_vec(&self.manifest).expect("a manifest has only strings and numbers")
+    pub(super) fn encode(&self, files: &Files) -> Vec<u8> {
+        serde_json::to_vec(&Manifest { files: files.lengths(), ..self.manifest.clone() })
+            .expect("a manifest has only strings and numbers")
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Result<Self, WeightsError> {
@@ -148,7 +154,8 @@ impl Layout {
 
     /// Checks all that the derivation of the packs relies on.
     fn new(manifest: Manifest) -> Result<Self, String> {
-        let Manifest { format, pack_bytes, tensors, series } = &manifest;
+        let Manifest { format, pack_bytes, tensors, series, files } = &manifest;
+        files::check(files)?;
         if *format != FORMAT || !(PACK_BYTES_MIN..=PACK_BYTES_MAX).contains(pack_bytes) {
             return Err(format!("it has format {format} with packs of {pack_bytes} bytes"));
         }

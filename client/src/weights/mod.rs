@@ -20,28 +20,29 @@
 //! ```
 //!
 //! A version consists of ordinary values: its *packs*, which hold *tiles* of its tensors, and its manifest. It exists
-//! once the model's *head* in the directory names it. Keeps *Whole versions*, *Holds hold* and *The served version stays*.
+//! once the model's *head* in the directory names it. The crate `quarry-head` decides how that changes. Keeps *Whole
+//! versions* and *Holds hold*.
 //!
 //! | module | responsibility |
 //! | --- | --- |
 //! | `tensor`, `region` | tensors, their slices, and the rows that two of those share |
 //! | `layout`, `packs`, `index` | the manifest, the packs that follow from it, and an index of those |
-//! | `head`, `keys` | the versions of a model, how a trainer changes them, and their keys |
+//! | `files` | the small files of a version |
 //! | `fleet` | what the reports of servers mean for a wait |
 //! | `model` | the calls about one model's head |
 //! | `handle`, `publish`, `collect` | [`Weights`], with the steps of a trainer and the deletion of retired versions |
+//! | `releases`, `usage` | tags and copies, and what else fills the quota |
 //! | `readers`, `held`, `parts` | holds and reports, a version that a reader holds, and how to read it in several calls |
 //! | `read`, `write` | the *transfers*, which move packs between the caller's slices and the cluster |
 //! | `slices`, `window`, `threads` | what both transfers use: the places of tiles, registered memory, and parallel copies |
 
 mod collect;
 mod error;
+mod files;
 mod fleet;
 mod handle;
-mod head;
 mod held;
 mod index;
-mod keys;
 mod layout;
 mod model;
 mod packs;
@@ -51,18 +52,22 @@ mod quota;
 mod read;
 mod readers;
 mod region;
+mod releases;
 mod slices;
 mod tensor;
 mod threads;
+mod usage;
 mod window;
 mod write;
 
 pub use error::WeightsError;
-pub use fleet::ServerInfo;
+pub use files::Files;
+pub use fleet::{ServerInfo, ServerState};
 pub use handle::Weights;
-pub use head::{Attempt, Rewind, VersionId, VersionInfo};
 pub use held::HeldVersion;
 pub use layout::Layout;
 pub use parts::Part;
+pub use quarry_head::{Attempt, HeadError, Rewind, VersionId, VersionInfo, VersionName};
 pub use readers::Reporter;
 pub use tensor::{Slice, Tensor};
+pub use usage::{Contents, Leftover, LeftoverState};

@@ -1,23 +1,24 @@
 //! The calls about one model's head and keys, which trainers and readers share.
 
-use super::{
-    error::WeightsError,
-    head::{Head, Reports, Trainer, VersionId, VersionInfo},
-    keys::Keys,
-};
+use super::error::WeightsError;
 use crate::{
     boxed,
     copiers::Copiers,
     namespace::Namespace,
     session::{Session, control::DIRECTORY},
     shared::WindowMemory,
-    types::Availability,
+    types::{Availability, Listed},
 };
 use bytes::Bytes;
 use parking_lot::Mutex;
+use quarry_head::{Head, HeadError, Keys, Reports, Trainer, VersionId, VersionInfo, VersionName};
 use quarry_proto::{rpc, v1};
-use quarry_wire::{grant::Class, key::Key, units::millis};
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use quarry_wire::{grant::Class, units::millis};
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 use tokio::time::Instant;
 
 /// One model in a namespace.
@@ -26,6 +27,10 @@ pub(super) struct Model {
     pub(super) namespace: Namespace,
     pub(super) name: String,
     pub(super) keys: Keys,
+    /// What the handle follows instead of the current version.
+    pub(super) follows: Option<VersionName>,
+    /// The version that a step in `follows` has first named. A later one may have the same step.
+    pub(super) pin: OnceLock<VersionId>,
     pub(super) window: Arc<WindowMemory>,
     /// The servers that reported when the last wait for them succeeded. The next one names those that have fallen silent.
     pub(super) known_servers: Mutex<BTreeSet<String>>,
@@ -55,12 +60,12 @@ impl Model {
     }
 
     /// This client as the model's trainer. All its handles are the same one.
-    pub(super) fn trainer(&self) -> Trainer<'_> {
+    pub(super) fn trainer(&self) -> Trainer {
         let claimed = self.namespace.shared().claimed_models.lock();
         let has_claimed = claimed.contains(&(self.namespace.info().id, self.name.clone()));
         let (halves, _) = self.session().writer.0.as_chunks();
         let claim = halves.iter().fold(0, |claim, half| claim ^ u64::from_le_bytes(*half));
-        Trainer { model: &self.name, claim, has_claimed }
+        Trainer { claim, has_claimed }
     }
 
     pub(super) fn record_claim(&self) {
@@ -69,6 +74,35 @@ impl Model {
 
     pub(super) fn not_found(&self, version: Option<VersionId>) -> WeightsError {
         WeightsError::NotFound { model: self.name.clone(), version }
+    }
+
+    pub(super) fn refused(&self, error: HeadError) -> WeightsError {
+        WeightsError::of_head(&self.name, error)
+    }
+
+    /// What the handle's servers report that they follow.
+    pub(super) fn follows_text(&self) -> String {
+        self.follows.as_ref().map_or_else(String::new, ToString::to_string)
+    }
+
+    /// The version that the handle follows. `None` while it may yet come.
+    pub(super) fn followed(&self, head: &Head) -> Result<Option<VersionInfo>, WeightsError> {
+        let Some(name) = &self.follows else { return Ok(head.current()) };
+        let Some(step) = name.pinned_step() else { return Ok(head.find(name).ok()) };
+        match head.find(&self.pin.get().map_or_else(|| name.clone(), |id| VersionName::Id(*id))) {
+            Ok(version) => Ok(head.version(*self.pin.get_or_init(|| version.id))),
+            Err(HeadError::NotFound(_)) if head.current().is_none_or(|current| current.id.step < step) => Ok(None),
+            Err(error) => Err(self.refused(error)),
+        }
+    }
+
+    /// A user who names one version does not mean to change the whole model.
+    pub(super) fn check_changeable(&self) -> Result<(), WeightsError> {
+        let Some(follows) = &self.follows else { return Ok(()) };
+        Err(WeightsError::invalid(format!(
+            "this changes the whole model, so name it {:?}, without @{follows}",
+            self.name
+        )))
     }
 
     /// A request that only reads the head.
@@ -101,12 +135,12 @@ impl Model {
     #[boxed]
     pub(super) async fn change(
         &self,
-        decide: &(dyn Fn(&Head) -> Result<Head, WeightsError> + Sync),
+        decide: &(dyn Fn(&Head) -> Result<Head, HeadError> + Sync),
     ) -> Result<Seen, WeightsError> {
         let deadline = self.session().deadline()?;
         let mut seen = self.read().await?;
         loop {
-            let next = decide(&seen.head)?;
+            let next = decide(&seen.head).map_err(|error| self.refused(error))?;
             if next == seen.head {
                 return Ok(seen);
             }
@@ -115,7 +149,8 @@ impl Model {
                 name: self.name.clone(),
                 expected: seen.revision,
                 content: Bytes::from(next.encode()),
-                write_format: next.write_format(),
+                // A removal needs the format of the head that it removes.
+                write_format: next.write_format().max(seen.head.write_format()),
             };
             seen =
                 self.session().control.call_leader(DIRECTORY, rpc::swap_head(&request), deadline).await?.try_into()?;
@@ -137,22 +172,22 @@ impl Model {
         if !known.has_write_formats {
             return Ok(Reports::default());
         }
-        let servers = known.readers.iter().filter(|it| !it.server.is_empty());
+        let servers = known.readers.iter().filter(|it| !it.server.is_empty() && it.follows.is_empty());
         let served = servers.map(|it| VersionId { step: it.step, random: it.version }).collect();
         Ok(Reports { served, unsure_up_to: known.unsure_up_to })
     }
 
-    /// All keys that begin with `folder`.
+    /// All values whose keys begin with `folder`.
     #[boxed]
-    pub(super) async fn keys_in(&self, folder: &str) -> Result<Vec<Key>, WeightsError> {
-        let mut keys = Vec::new();
+    pub(super) async fn values_in(&self, folder: &str) -> Result<Vec<Listed>, WeightsError> {
+        let mut values = Vec::new();
         let mut after = None;
         loop {
             let page = self.namespace.list(folder, after.as_ref(), usize::MAX).await?;
-            keys.extend(page.entries.into_iter().map(|entry| entry.key));
+            values.extend(page.entries);
             after = page.after;
             if after.is_none() {
-                return Ok(keys);
+                return Ok(values);
             }
         }
     }
@@ -160,7 +195,8 @@ impl Model {
     /// Whether each value of `version` has a copy, or is in the journal of a node that may return.
     #[boxed]
     pub(super) async fn is_whole(&self, version: &VersionInfo) -> Result<bool, WeightsError> {
-        let keys = self.keys_in(&self.keys.folder(version.attempt())).await?;
+        let values = self.values_in(&self.keys.folder(version.attempt())).await?;
+        let keys = Vec::from_iter(values.into_iter().map(|it| it.key));
         // A durable value stays listed when it is lost.
         if self.namespace.info().class == Class::Durable {
             for status in self.namespace.status_many(&keys).await {

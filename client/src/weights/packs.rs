@@ -148,7 +148,8 @@ pub(super) mod tests {
             ("norm", &[7168]),
         ];
         let layout = trained(61, &parameters, 1024);
-        let (bytes, manifest, packs) = (layout.bytes(), layout.encode().len(), layout.packs(None).len());
+        let (bytes, manifest, packs) =
+            (layout.bytes(), layout.encode(&crate::weights::Files::default()).len(), layout.packs(None).len());
         eprintln!(
             "{bytes} bytes, a manifest of {manifest} bytes, {packs} packs, {} of one rank",
             layout.packs(Some(0)).len()

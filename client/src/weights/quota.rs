@@ -34,8 +34,9 @@ impl Model {
             drop(control.describe(deadline).await);
         }
         let quota = control.view().read().namespace(&info.name).and_then(|it| it.quota_bytes).unwrap_or(0);
-        // Other values, or further held versions, may use all of the present quota.
-        let is_taken = quota >= own || !self.is_alone().await.unwrap_or(false);
+        // Other values, or further held or tagged versions, may use all of the present quota.
+        let has_tags = self.read().await.is_ok_and(|seen| seen.head.tags().next().is_some());
+        let is_taken = quota >= own || has_tags || !self.is_alone().await.unwrap_or(false);
         WeightsError::NoSpace { shortage, needed_bytes: own + if is_taken { quota } else { 0 } }
     }
 
@@ -53,13 +54,10 @@ impl Model {
 mod tests {
     use super::*;
     use crate::{
-        weights::{
-            head::{Attempt, VersionId},
-            keys::Keys,
-            packs::tests::trained,
-        },
+        weights::packs::tests::trained,
         write::{pool_key::SlabPoolKey, put_options::Terms},
     };
+    use quarry_head::{Attempt, Keys, VersionId};
     use quarry_wire::ids::NamespaceId;
 
     #[test]
@@ -72,7 +70,7 @@ mod tests {
                 let attempt = Attempt { id: VersionId { step, random: step + 1 }, revision: step };
                 let mut slots = vec![0; shards as usize + 1];
                 for pack in &packs {
-                    let (key, bytes) = (keys.pack(attempt, pack), pack.bytes() as u64);
+                    let (key, bytes) = (keys.pack(attempt, pack.numbers), pack.bytes() as u64);
                     let pool = SlabPoolKey::of(NamespaceId(1), Terms::default(), &key, bytes, shards).unwrap();
                     slots[pool.shard.0 as usize] += u64::from(pool.slot_size);
                 }

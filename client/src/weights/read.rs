@@ -6,7 +6,6 @@
 
 use super::{
     error::WeightsError,
-    head::Attempt,
     index::PackIndex,
     layout::Layout,
     model::Model,
@@ -21,6 +20,7 @@ use crate::{
     session::calls, types::Got,
 };
 use quarry_fabric::{TargetWriter, Targets};
+use quarry_head::Attempt;
 use quarry_wire::key::Key;
 use tokio::time::Instant;
 
@@ -93,7 +93,7 @@ impl Model {
 
     fn start_lookup(&self, lookups: &mut Tasks<Lookup>, attempt: Attempt, packs: Option<Vec<Pack>>) {
         let Some(packs) = packs else { return };
-        let wanted = packs.iter().map(|pack| (self.keys.pack(attempt, pack), pack.bytes())).collect();
+        let wanted = packs.iter().map(|pack| (self.keys.pack(attempt, pack.numbers), pack.bytes())).collect();
         let namespace = self.namespace.clone();
         lookups.spawn(async move {
             let shared = namespace.shared();
@@ -128,7 +128,7 @@ impl Model {
         let mut gets = Tasks::new();
         loop {
             while let Some(batch) = window.next(gets.len()).await.map_err(GetError::Fabric)? {
-                let keys = batch.iter().map(|(pack, _)| self.keys.pack(attempt, pack)).collect();
+                let keys = batch.iter().map(|(pack, _)| self.keys.pack(attempt, pack.numbers)).collect();
                 gets.spawn(get(self.namespace.cached(), attempt, keys, batch));
             }
             let Some(first) = gets.next().await? else {

@@ -2,10 +2,10 @@
 
 use super::{
     error::WeightsError,
-    head::VersionId,
     model::{Model, Seen},
 };
 use crate::session::{Session, control::DIRECTORY};
+use quarry_head::VersionId;
 use quarry_proto::{rpc, v1};
 use quarry_wire::limits::{READER_ERROR_BYTES_MAX, READER_TTL, SERVER_NAME_BYTES_MAX};
 use std::{sync::Arc, time::Duration};
@@ -73,7 +73,8 @@ impl Reporter {
             let why = format!("a server's name has 1 to {SERVER_NAME_BYTES_MAX} bytes, not {}", server.len());
             return Err(WeightsError::invalid(why));
         }
-        let (entry, _) = Entry::open(model, v1::HeadReader { server: server.to_owned(), ..Default::default() }).await?;
+        let reader = v1::HeadReader { server: server.to_owned(), follows: model.follows_text(), ..Default::default() };
+        let (entry, _) = Entry::open(model, reader).await?;
         Ok(Self(entry))
     }
 
@@ -91,7 +92,8 @@ impl Reporter {
     fn report(&self, version: Option<VersionId>, error: &str, refused: u64) {
         self.0.0.send_modify(|reader| {
             (reader.step, reader.version) = version.map_or((0, 0), |id| (id.step, id.random));
-            error[..error.floor_char_boundary(READER_ERROR_BYTES_MAX)].clone_into(&mut reader.error);
+            error[..error.floor_char_boundary(READER_ERROR_BYTES_MAX - reader.follows.len())]
+                .clone_into(&mut reader.error);
             reader.refused = refused;
         });
     }

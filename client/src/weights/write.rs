@@ -2,7 +2,6 @@
 
 use super::{
     error::WeightsError,
-    head::Attempt,
     layout::Layout,
     model::Model,
     packs::Pack,
@@ -12,6 +11,7 @@ use super::{
     window::{Batch, Tasks},
 };
 use crate::{copiers::Copiers, endpoints::buffers::Buffer, error::PutError, namespace::Namespace, types::PutItem};
+use quarry_head::Attempt;
 use quarry_wire::limits::{HORIZON_AHEAD, QUARANTINE};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -59,7 +59,7 @@ impl Model {
             sources.gather(self.copiers(), &mut round).await?;
             for batch in round {
                 let item = |(pack, buffer): (Pack, Buffer)| {
-                    PutItem::replace(self.keys.pack(attempt, &pack), buffer.into_bytes())
+                    PutItem::replace(self.keys.pack(attempt, pack.numbers), buffer.into_bytes())
                 };
                 puts.spawn(put(self.namespace.clone(), batch.into_iter().map(item).collect()));
             }

@@ -1,7 +1,7 @@
 //! The metrics of grants, commits, memory, leaderships and data nodes. Handlers and background jobs call one function
 //! here for each event, and the gauges are set from the replicas.
 
-use super::{durable, namespace_series, objects, tier};
+use super::{durable, namespace_series, objects, tier, weights};
 use ::metrics::{Histogram, Unit, counter, describe_counter, describe_gauge, describe_histogram, gauge, histogram};
 use quarry_meta_state::{
     Shard,
@@ -46,6 +46,7 @@ pub fn describe_metrics() {
     namespace_series::describe();
     objects::describe();
     tier::describe();
+    weights::describe();
     super::budget::describe();
     describe_histogram!(PROPOSAL_COMMANDS, Unit::Count, "Commands batched into one log entry.");
     describe_counter!(

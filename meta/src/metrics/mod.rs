@@ -11,6 +11,7 @@
 //! | `objects` | objects and their uploads |
 //! | `budget` | the metadata and its budget, which every node reports because every node holds it |
 //! | `tier` | the disk tier |
+//! | `weights` | lost versions of live weights, and their servers |
 
 pub(crate) mod budget;
 pub(crate) mod durable;
@@ -19,6 +20,7 @@ pub(crate) mod namespace_series;
 pub(crate) mod namespaces;
 pub(crate) mod objects;
 pub(crate) mod tier;
+pub(crate) mod weights;
 
 pub use general::describe_metrics;
 pub(crate) use general::{

@@ -9,9 +9,9 @@ use quarry_proto::v1;
 use std::fmt::{self, Display, Formatter};
 
 /// A metric, which has one or more series per namespace.
-struct Family {
-    name: &'static str,
-    help: &'static str,
+pub(super) struct Family {
+    pub(super) name: &'static str,
+    pub(super) help: &'static str,
 }
 
 type CounterOf = fn(&Meters) -> &Counter;
@@ -166,7 +166,7 @@ impl Display for NamespaceSeries {
 
 impl Family {
     /// Writes the lines that precede the series, and returns the metric's name.
-    fn begin(&self, out: &mut Formatter<'_>, kind: &str) -> Result<&'static str, fmt::Error> {
+    pub(super) fn begin(&self, out: &mut Formatter<'_>, kind: &str) -> Result<&'static str, fmt::Error> {
         let Self { name, help } = *self;
         writeln!(out, "# HELP {name} {help}\n# TYPE {name} {kind}")?;
         Ok(name)

@@ -104,10 +104,10 @@ impl MetaProbe {
         maps.finish()
     }
 
-    /// The metrics of the namespaces in Prometheus' text format. The recorder does not have them.
+    /// The metrics of the namespaces and their models in Prometheus' text format. The recorder does not have them.
     #[must_use]
     pub fn namespace_metrics(&self) -> String {
-        usage::series(&self.groups).to_string()
+        format!("{}{}", usage::series(&self.groups), metrics::weights::WeightsSeries(self.status.weights.models()))
     }
 
     /// Updates the node's gauges; call it before each scrape. Those of the shards change at most once per second.

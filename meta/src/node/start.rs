@@ -29,7 +29,7 @@ use crate::{
     },
     service::{
         AdminService, Allocator, ControlService, DurabilityService, HeadsService, NamespacesService, ObjectsService,
-        RegistryService, Revalidations, status::StatusReporter,
+        ReaderTable, RegistryService, Revalidations, Survey, status::StatusReporter,
     },
     shard::{HostedShard, catalog},
     space::{eviction::Evictor, journals::Journals, purger, reclaimer},
@@ -172,6 +172,9 @@ impl MetaNode {
         };
         monitors.spawn(examiner.run());
 
+        let readers = Arc::new(ReaderTable::default());
+        let weights = Arc::new(Survey::new(Arc::clone(&groups), Arc::clone(&readers)));
+        tasks.spawn(Arc::clone(&weights).run());
         let counters = Counters::default();
         let status = Arc::new(StatusReporter {
             config: Arc::clone(&config),
@@ -181,6 +184,7 @@ impl MetaNode {
             groups: Arc::clone(&groups),
             liveness: Arc::clone(&liveness),
             health: Arc::clone(&health),
+            weights,
             counters: counters.clone(),
         });
         tasks.spawn(exclusion::detect(
@@ -290,7 +294,7 @@ impl MetaNode {
                 Check,
             ))
             .add_service(InterceptedService::new(
-                HeadsServer::new(HeadsService::new(Arc::clone(&gate), Arc::clone(&groups))),
+                HeadsServer::new(HeadsService::new(Arc::clone(&gate), Arc::clone(&groups), readers)),
                 Check,
             ))
             .add_service(InterceptedService::new(

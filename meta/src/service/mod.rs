@@ -30,7 +30,7 @@ pub(crate) use control::{ControlService, grant::Allocator};
 pub(crate) use durability::DurabilityService;
 #[cfg(feature = "sim")]
 pub(crate) use durability::reports::answer as answer_report;
-pub(crate) use heads::HeadsService;
+pub(crate) use heads::{HeadsService, ReaderTable, Survey};
 pub(crate) use namespaces::NamespacesService;
 pub(crate) use objects::{ObjectsService, Revalidations};
 pub(crate) use registry::RegistryService;

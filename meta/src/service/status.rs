@@ -14,6 +14,7 @@ use crate::{
     },
     replica::{hosted::Hosted, machine::Replicated},
     service::{
+        Survey,
         messages::{data_node, namespace},
         usage,
     },
@@ -39,6 +40,7 @@ pub(crate) struct StatusReporter {
     pub(crate) groups: Arc<Groups>,
     pub(crate) liveness: Arc<NodeLiveness>,
     pub(crate) health: Arc<Health>,
+    pub(crate) weights: Arc<Survey>,
     pub(crate) counters: Counters,
 }
 
@@ -133,6 +135,7 @@ impl StatusReporter {
             state_version: crate::members::upgrade::in_use(&self.groups).number().into(),
             namespace_uses: usage::counts(&self.groups),
             footprints: usage::footprints(&self.groups),
+            models: self.weights.models(),
             eviction_off: self.config.eviction.low == 0,
             upgrade_unfinished: bootstrapped && !crate::members::upgrade::is_finished(&self.groups),
         }

@@ -42,6 +42,8 @@ class Server:
     """The ID of the version that it serves."""
     error: str
     """Why it could not switch to a newer one. Empty if it has not failed."""
+    follows: str | None = None
+    """The tag, step or ID that it follows instead of the current version."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -56,9 +58,11 @@ class _Held(Version):
         return {name: TensorInfo(DTYPES[dtype], tuple(shape)) for name, dtype, shape in self._hold.tensors()}
 
     def _read_into(self, model: Model) -> Steps[None]:
+        from .active_adapter import ADAPTER_CONFIG
         from .targets import check_tied, spare_for, targets_of
 
-        distinct, tied = targets_of(model, self.id, self.tensors)
+        files = (yield from step(self._hold.files())) if ADAPTER_CONFIG in self._hold.file_names() else {}
+        distinct, tied = targets_of(model, self.id, self.tensors, files.get(ADAPTER_CONFIG))
         yield from self._fill(distinct)
         for target in tied:
             spare = spare_for(target)
@@ -98,6 +102,10 @@ class HeldVersion(_Held):
         """
         complete(self._read_into(model))
 
+    def files(self) -> dict[str, bytes]:
+        """Reads its small files, such as `config.json`. An adapter has `adapter_config.json`."""
+        return self._hold.files().wait()
+
 
 @dataclass(frozen=True, eq=False)
 class AsyncHeldVersion(_Held):
@@ -106,6 +114,10 @@ class AsyncHeldVersion(_Held):
     async def read_into(self, model: Model) -> None:
         """See `HeldVersion.read_into`."""
         await complete_async(self._read_into(model))
+
+    async def files(self) -> dict[str, bytes]:
+        """See `HeldVersion.files`."""
+        return await run(self._hold.files())
 
 
 class Reporter:
@@ -139,6 +151,16 @@ class _Base(Handle[_native.Weights]):
         super().__init__(native, link)
         self._names = namespace, model
 
+    @property
+    def follows(self) -> str | None:
+        """The tag, step or ID after the `@` of the model's name. Without one, the handle follows the current version."""
+        return self._native.follows()[0]
+
+    @property
+    def is_pinned(self) -> bool:
+        """Whether that is a step or an ID, which never moves."""
+        return self._native.follows()[1]
+
     def _reopen(self, client: _native.Client) -> _native.Weights:
         return client.weights(*self._names, None).wait()
 
@@ -147,15 +169,16 @@ class _Base(Handle[_native.Weights]):
 
 
 def wait_until_served(
-    self: _Base, version: Version | str | None = None, *, servers: int, timeout: float = _WAIT_SECONDS
+    self: _Base, version: Version | int | str | None = None, *, servers: int, timeout: float = _WAIT_SECONDS
 ) -> Steps[None]:
-    """Waits until this many servers serve `version` or a later one; by default the current one.
+    """Waits until this many servers serve `version` or a later one; by default the one that the handle follows.
 
     After `publish_async`, the default is that version, and a failure of that publish is raised here.
 
     Raises `LostError` if the cluster has lost the current version, and `DeadlineError` after `timeout` seconds.
 
-    Raises `RefusedError` at once if too many servers refuse the current version. Each name counts as one server.
+    Raises `RefusedError` at once if too many servers refuse the current version. Each name counts as one server,
+    and only if it follows what the handle follows.
     """
     if servers < 0:
         raise InvalidArgumentError(f"servers must not be negative, found {servers}")
@@ -176,9 +199,24 @@ def servers(self: _Base) -> Steps[list[Server]]:
     return [Server(*fields) for fields in (yield from step(self._native.servers()))]
 
 
-def activate(self: _Base, version: Version | str) -> Steps[None]:
+def activate(self: _Base, version: Version | int | str) -> Steps[None]:
     """Makes a kept version the current one, until the next publish."""
-    yield self._native.activate(version if isinstance(version, str) else version.id)
+    yield self._native.activate(_name(version))
+
+
+def tag(self: _Base, version: Version | int | str, name: str) -> Steps[None]:
+    """Gives a kept version the tag `name`, or moves that tag to it. The version stays while it has a tag."""
+    yield self._native.tag(_name(version), name)
+
+
+def untag(self: _Base, name: str) -> Steps[None]:
+    """Removes a tag. The next publish deletes its version, unless that stays for another reason."""
+    yield self._native.untag(name)
+
+
+def tags(self: _Base) -> Steps[dict[str, Version]]:
+    """The tags, each with its version."""
+    return {name: Version(**fields) for name, fields in (yield from step(self._native.tags())).items()}
 
 
 def report(self: _Base, server: str) -> Steps[Reporter]:
@@ -187,7 +225,10 @@ def report(self: _Base, server: str) -> Steps[Reporter]:
 
 
 class Weights(_Base):
-    """The versions of one model, from `Client.weights`. Only publishing and `activate` need the role `writer`."""
+    """The versions of one model, from `Client.weights`. Only publishing, `activate` and tagging need the role `writer`.
+
+    A step, an ID or a tag names a kept version wherever a method takes a `Version`.
+    """
 
     def publish(
         self,
@@ -198,6 +239,7 @@ class Weights(_Base):
         rewind: bool = False,
         force: bool = False,
         group: Any = None,
+        adapter: bool = False,
     ) -> Version:
         """Makes a module or a state dict the current version. With `torch.distributed`, all ranks call it.
 
@@ -213,8 +255,9 @@ class Weights(_Base):
             force: allows elements that are not finite, a model without elements, and names or shapes that the servers
                 of the current version cannot take.
             group: the process group of the ranks; by default all.
+            adapter: publishes only the active adapter of a model of PEFT.
         """
-        call = Call("publish", self._url(), step, dtype, rewind, force)
+        call = Call("publish", self._url(), step, dtype, rewind, force, adapter)
         return Version(**self._own_publisher().publish(self._native, model, call, group))
 
     def publish_async(
@@ -226,6 +269,7 @@ class Weights(_Base):
         rewind: bool = False,
         force: bool = False,
         group: Any = None,
+        adapter: bool = False,
     ) -> Future[Version]:
         """Like `publish`, but returns once this rank has a copy of its slices in host memory. A thread sends them.
 
@@ -233,7 +277,7 @@ class Weights(_Base):
         one, and so do `Client.close` and the end of the program. A failure is logged, and raised by the future.
         """
         publisher, url = self._own_publisher(), self._url()
-        send = publisher.snapshot(self._native, model, Call("publish_async", url, step, dtype, rewind, force), group)
+        send = publisher.snapshot(self._native, model, Call("publish_async", url, step, dtype, rewind, force, adapter), group)
         publisher.background = self._link.in_background(
             f"The publish of step {step} to {url}", lambda: Version(**send())
         )
@@ -248,43 +292,53 @@ class Weights(_Base):
         self._publisher = self._publisher or Publisher()
         return self._publisher
 
-    def wait(self, after: Version | str | None = None, *, timeout: float = _WAIT_SECONDS) -> HeldVersion:
-        """Holds the current version, once there is one other than `after`. Raises `DeadlineError` if none comes."""
+    def wait(self, after: Version | int | str | None = None, *, timeout: float = _WAIT_SECONDS) -> HeldVersion:
+        """Holds the version that the handle follows, once that is not `after`. Raises `DeadlineError` if none comes."""
         return _held(self._native.wait(_id(after), timeout).wait())
 
-    def open(self, version: Version | str) -> HeldVersion:
+    def open(self, version: Version | int | str) -> HeldVersion:
         """Holds one of the kept versions, or raises `VersionNotFoundError`."""
-        return _held(self._native.open(version if isinstance(version, str) else version.id).wait())
+        return _held(self._native.open(_name(version)).wait())
 
     wait_until_served = blocking(wait_until_served)
     versions = blocking(versions)
     servers = blocking(servers)
     activate = blocking(activate)
+    tag = blocking(tag)
+    untag = blocking(untag)
+    tags = blocking(tags)
     report = blocking(report)
 
 
 class AsyncWeights(_Base):
     """`Weights` for asyncio. It has no `publish`, because the ranks' collectives belong on the trainer's own thread."""
 
-    async def wait(self, after: Version | str | None = None, *, timeout: float = _WAIT_SECONDS) -> AsyncHeldVersion:
+    async def wait(self, after: Version | int | str | None = None, *, timeout: float = _WAIT_SECONDS) -> AsyncHeldVersion:
         """See `Weights.wait`."""
         hold = await run(self._native.wait(_id(after), timeout))
         return AsyncHeldVersion(**hold.version(), _hold=hold)
 
-    async def open(self, version: Version | str) -> AsyncHeldVersion:
+    async def open(self, version: Version | int | str) -> AsyncHeldVersion:
         """See `Weights.open`."""
-        hold = await run(self._native.open(version if isinstance(version, str) else version.id))
+        hold = await run(self._native.open(_name(version)))
         return AsyncHeldVersion(**hold.version(), _hold=hold)
 
     wait_until_served = awaitable(wait_until_served)
     versions = awaitable(versions)
     servers = awaitable(servers)
     activate = awaitable(activate)
+    tag = awaitable(tag)
+    untag = awaitable(untag)
+    tags = awaitable(tags)
     report = awaitable(report)
 
 
-def _id(version: Version | str | None) -> str | None:
-    return version.id if isinstance(version, Version) else version
+def _name(version: Version | int | str) -> str:
+    return version.id if isinstance(version, Version) else str(version)
+
+
+def _id(version: Version | int | str | None) -> str | None:
+    return None if version is None else _name(version)
 
 
 def _held(hold: _native.Hold) -> HeldVersion:

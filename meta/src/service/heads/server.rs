@@ -1,18 +1,19 @@
 //! Answers the calls about heads.
 
-use super::readers::{ReaderId, Readers};
+use super::{
+    readers::{ReaderId, Readers},
+    table::ReaderTable,
+};
 use crate::{
     calls::{gate::Gate, refusals, refusals::unexpected_outcome},
     groups::Groups,
     service::validate::check_namespace,
 };
-use parking_lot::Mutex;
 use quarry_meta_state::{
     Directory, StateVersion,
     directory::{DirectoryCommand, DirectoryOutcome, HeadRefusal, HeadSwap},
 };
 use quarry_proto::{cause::Cause, convert, refusal::Refusal, services::Heads, v1};
-use quarry_raft::Term;
 use quarry_trust::Caller;
 use quarry_wire::{
     ids::NamespaceId,
@@ -32,12 +33,12 @@ const WAIT_MAX: Duration = Duration::from_secs(2);
 pub(crate) struct HeadsService {
     gate: Arc<Gate>,
     groups: Arc<Groups>,
-    readers: Mutex<Option<(Term, Readers)>>,
+    readers: Arc<ReaderTable>,
 }
 
 impl HeadsService {
-    pub(crate) const fn new(gate: Arc<Gate>, groups: Arc<Groups>) -> Self {
-        Self { gate, groups, readers: Mutex::new(None) }
+    pub(crate) const fn new(gate: Arc<Gate>, groups: Arc<Groups>, readers: Arc<ReaderTable>) -> Self {
+        Self { gate, groups, readers }
     }
 
     async fn swap(&self, request: v1::SwapHeadRequest, deadline: Instant) -> Result<v1::Head, Refusal> {
@@ -97,7 +98,8 @@ impl HeadsService {
 
     fn record(&self, namespace: NamespaceId, id: ReaderId, reader: v1::HeadReader) -> Result<(), Refusal> {
         check_length("server", &reader.server, SERVER_NAME_BYTES_MAX)?;
-        check_length("error", &reader.error, READER_ERROR_BYTES_MAX)?;
+        check_length("follows", &reader.follows, READER_ERROR_BYTES_MAX)?;
+        check_length("error", &reader.error, READER_ERROR_BYTES_MAX - reader.follows.len())?;
         if self.with_readers(|readers| readers.record(Instant::now(), namespace, id, reader))? {
             return Ok(());
         }
@@ -110,7 +112,12 @@ impl HeadsService {
         let heads = self.groups.directory.read(|directory| {
             let heads = directory.heads(namespace);
             heads
-                .map(|(name, it)| v1::Head { name: name.clone(), revision: it.revision, ..Default::default() })
+                .map(|(name, it)| v1::Head {
+                    name: name.clone(),
+                    revision: it.revision,
+                    write_format: it.write_format,
+                    ..Default::default()
+                })
                 .collect()
         });
         Ok(v1::ListHeadsReply { heads })
@@ -144,13 +151,8 @@ impl HeadsService {
         self.groups.directory.read_linearized(deadline, |directory, _| check_namespace(directory, namespace)).await?
     }
 
-    /// Uses the table of the present term.
     fn with_readers<R>(&self, work: impl FnOnce(&mut Readers) -> R) -> Result<R, Refusal> {
-        let mut table = self.readers.lock();
-        let term = self.groups.directory.leads()?;
-        table.take_if(|(known, _)| *known != term);
-        let begin = || (term, Readers::new(Instant::now(), self.groups.directory.read(Directory::last_head_revision)));
-        Ok(work(&mut table.get_or_insert_with(begin).1))
+        self.readers.with(&self.groups, work)
     }
 }
 
@@ -158,7 +160,7 @@ fn head(directory: &Directory, namespace: NamespaceId, name: String) -> Result<v
     check_namespace(directory, namespace)?;
     let (revision, content) =
         directory.head(namespace, &name).map(|it| (it.revision, it.content.clone())).unwrap_or_default();
-    Ok(v1::Head { name, revision, content: content.into() })
+    Ok(v1::Head { name, revision, content: content.into(), ..Default::default() })
 }
 
 fn check_length(field: &str, value: impl AsRef<[u8]>, limit: usize) -> Result<(), Refusal> {

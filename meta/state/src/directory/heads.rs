@@ -3,11 +3,14 @@
 //! The directory does not interpret a head. The client keeps the versions of a model's weights in one.
 //!
 //! A client drops the fields that it does not know. From state version 14, a head therefore has a *write format*, which no
-//! swap may lower. Keeps *The served version stays*.
+//! swap may lower. Keeps *The served version stays* and *Tagged versions stay*.
 
 use super::Directory;
 use crate::Feature;
-use quarry_wire::{ids::NamespaceId, limits::HEADS_PER_NAMESPACE_MAX};
+use quarry_wire::{
+    ids::NamespaceId,
+    limits::{HEADS_PER_NAMESPACE_MAX, WRITE_FORMAT_GUARDS_REMOVAL},
+};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -21,8 +24,8 @@ pub struct Head {
     pub revision: u64,
     /// Never empty.
     pub content: Vec<u8>,
-    /// Only a client that knows this format may replace the content. Any client may remove the head. Snapshots store this
-    /// field separately, and it is 0 before state version 14.
+    /// Only a client that knows this format may replace the content, or from [`WRITE_FORMAT_GUARDS_REMOVAL`] on remove
+    /// the head. Snapshots store this field separately, and it is 0 before state version 14.
     #[serde(skip)]
     pub write_format: u32,
 }
@@ -90,7 +93,8 @@ impl Directory {
         if head.map_or(0, |head| head.revision) != expected {
             return Err(HeadRefusal::Changed);
         }
-        if !content.is_empty() && head.is_some_and(|head| write_format < head.write_format) {
+        let needed = head.map_or(0, |head| head.write_format);
+        if write_format < needed && (!content.is_empty() || needed >= WRITE_FORMAT_GUARDS_REMOVAL) {
             return Err(HeadRefusal::OldClient);
         }
 

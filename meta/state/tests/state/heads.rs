@@ -38,7 +38,7 @@ pub(crate) fn swap_in_format(
 }
 
 #[test]
-fn no_swap_lowers_a_write_format_but_any_removes_the_head() {
+fn no_swap_lowers_a_write_format_or_removes_a_head_that_may_have_tags() {
     let mut bench = Bench::new(1);
     let models = bench.create(1, "models").unwrap();
     let other = swap(&mut bench, models, "other", 0, "a").unwrap();
@@ -50,7 +50,12 @@ fn no_swap_lowers_a_write_format_but_any_removes_the_head() {
     assert!(swap(&mut bench, models, "other", other, "b").is_ok());
 
     let again = swap_in_format(&mut bench, models, raised, 2).unwrap();
-    assert_eq!(swap(&mut bench, models, "m", again, ""), Ok(0));
+    assert_eq!(swap(&mut bench, models, "m", again, ""), Err(HeadRefusal::OldClient));
+    let removal = HeadSwap { namespace: models, name: "m".to_owned(), expected: again, content: Vec::new() };
+    bench.apply(DirectoryCommand::SwapHeadInFormat { swap: removal, write_format: 2 });
+
+    let served = swap_in_format(&mut bench, models, 0, 1).unwrap();
+    assert_eq!(swap(&mut bench, models, "m", served, ""), Ok(0));
     assert!(swap(&mut bench, models, "m", 0, "c").is_ok());
 }
 

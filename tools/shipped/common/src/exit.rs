@@ -400,10 +400,11 @@ impl From<WeightsError> for Failure {
             WeightsError::Get(get) => return get.into(),
             WeightsError::Delete(delete) => return delete.into(),
             WeightsError::Invalid { .. } => Code::Usage,
-            WeightsError::Fenced { .. } | WeightsError::Superseded { .. } | WeightsError::StepBehind { .. } => {
-                Code::Conflict
-            }
-            WeightsError::NotFound { .. } => Code::NotFound,
+            WeightsError::Fenced { .. }
+            | WeightsError::Superseded { .. }
+            | WeightsError::StepBehind { .. }
+            | WeightsError::Tagged { .. } => Code::Conflict,
+            WeightsError::NotFound { .. } | WeightsError::UnknownName { .. } => Code::NotFound,
             WeightsError::NoSpace { .. } => Code::NoSpace,
             WeightsError::Timeout { .. } => Code::Unavailable,
             _ => Code::Error,

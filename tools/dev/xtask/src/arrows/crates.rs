@@ -1,7 +1,7 @@
 //! Checks the dependencies between workspace crates and the location of unsafe code.
 //!
-//! The allowed dependencies enforce the layering: `raft` knows no protocol of Quarry, `meta-state` and `checkpoint` are
-//! pure, and data nodes and clients do not depend on the meta node. Dev-dependencies are exempt.
+//! The allowed dependencies enforce the layering: `raft` knows no protocol of Quarry, `meta-state`, `head` and `checkpoint`
+//! are pure, and data nodes and clients do not depend on the meta node. Dev-dependencies are exempt.
 
 use super::{CheckError, read, rust_files};
 use serde::Deserialize;
@@ -19,6 +19,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("quarry-proto", &["quarry-wire"]),
     ("quarry-trust", &["quarry-encryption", "quarry-proto", "quarry-wire"]),
     ("quarry-cluster", &["quarry-proto", "quarry-trust", "quarry-wire"]),
+    ("quarry-head", &["quarry-wire"]),
     ("quarry-sharing", &["quarry-wire"]),
     ("libfabric-sys", &[]),
     ("quarry-fabric", &["libfabric-sys"]),
@@ -31,6 +32,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         &[
             "quarry-crashsafe",
             "quarry-encryption",
+            "quarry-head",
             "quarry-raft",
             "quarry-meta-state",
             "quarry-proto",
@@ -56,7 +58,15 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("quarry-checkpoint", &["quarry-wire"]),
     (
         "quarry-client",
-        &["quarry-checkpoint", "quarry-cluster", "quarry-fabric", "quarry-proto", "quarry-trust", "quarry-wire"],
+        &[
+            "quarry-checkpoint",
+            "quarry-cluster",
+            "quarry-fabric",
+            "quarry-head",
+            "quarry-proto",
+            "quarry-trust",
+            "quarry-wire",
+        ],
     ),
     ("quarry-gateway", &["quarry-client"]),
     ("quarry-python", &["quarry", "quarry-checkpoint", "quarry-client", "quarry-fabric"]),

@@ -1,0 +1,124 @@
+//! Finds lost versions, and servers that lag, refuse or have fallen silent, for health, metrics and the status page.
+//!
+//! The directory's leader counts a version's values in its own replicas of the shards. Those may be behind the head, so a
+//! version is lost only if two surveys in a row miss a value.
+
+use super::table::ReaderTable;
+use crate::groups::Groups;
+use parking_lot::Mutex;
+use quarry_head::{Attempt, Head, Keys, VersionInfo};
+use quarry_meta_state::{Shard, shard::durable::Availability};
+use quarry_proto::v1;
+use quarry_wire::ids::NamespaceId;
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use tokio::{
+    task::yield_now,
+    time::{Instant, sleep},
+};
+
+const PAUSE_MIN: Duration = Duration::from_secs(2);
+const PAUSE_MAX: Duration = Duration::from_mins(1);
+/// The pause after a survey is this many times as long as the survey, so that many models cost no more than few.
+const PAUSE_FACTOR: u32 = 50;
+/// These bound a status reply and the number of series.
+const MODELS_MAX: usize = 256;
+const NAMES_MAX: usize = 4;
+
+/// The result of the last survey, and what the next one needs.
+pub(crate) struct Survey {
+    groups: Arc<Groups>,
+    readers: Arc<ReaderTable>,
+    models: Mutex<Vec<v1::ModelStatus>>,
+}
+
+/// The revisions of the versions of which a survey has missed a value.
+type Incomplete = BTreeSet<u64>;
+
+impl Survey {
+    pub(crate) fn new(groups: Arc<Groups>, readers: Arc<ReaderTable>) -> Self {
+        Self { groups, readers, models: Mutex::default() }
+    }
+
+    /// Empty unless this node leads the directory.
+    pub(crate) fn models(&self) -> Vec<v1::ModelStatus> {
+        if self.groups.directory.leads().is_ok() { self.models.lock().clone() } else { Vec::new() }
+    }
+
+    /// Surveys until it is dropped.
+    pub(crate) async fn run(self: Arc<Self>) {
+        let mut incomplete = Incomplete::new();
+        loop {
+            let began = Instant::now();
+            let before = std::mem::take(&mut incomplete);
+            let models = self.survey(&before, &mut incomplete).await;
+            *self.models.lock() = models.unwrap_or_default();
+            sleep((began.elapsed() * PAUSE_FACTOR).clamp(PAUSE_MIN, PAUSE_MAX)).await;
+        }
+    }
+
+    async fn survey(&self, before: &Incomplete, incomplete: &mut Incomplete) -> Option<Vec<v1::ModelStatus>> {
+        self.groups.directory.leads().ok()?;
+        let names = self.groups.directory.read(|directory| {
+            let namespaces = directory.namespaces();
+            let of = |id, name: String| directory.heads(id).map(move |(model, _)| (id, name.clone(), model.clone()));
+            Vec::from_iter(namespaces.flat_map(|it| of(it.id, it.name.to_string())))
+        });
+
+        let mut models = Vec::new();
+        for (id, namespace, model) in names {
+            yield_now().await;
+            let head = self.groups.directory.read(|it| it.head(id, &model).map(|head| Head::decode(&head.content)));
+            let (Some(Ok(head)), Ok(keys)) = (head, Keys::new(&model)) else { continue };
+            let is_needed = |it: &&VersionInfo| head.current() == Some(**it) || head.tags().any(|(_, id)| id == it.id);
+            let mut lost = Vec::new();
+            for version in head.versions().iter().filter(is_needed) {
+                if self.count_values(id, &keys, version.attempt()) < version.values {
+                    incomplete.insert(version.revision);
+                    lost.extend(before.get(&version.revision).and(Some(version.id)));
+                }
+            }
+            let reports = self.readers.with(&self.groups, |it| it.review(Instant::now(), id, &model, &head)).ok()?;
+            models.push(v1::ModelStatus {
+                namespace,
+                model,
+                current: head.current().map(|it| it.id.to_string()).unwrap_or_default(),
+                is_current_lost: head.current().is_some_and(|it| lost.contains(&it.id)),
+                lost_tags: head.tags().filter(|(_, id)| lost.contains(id)).map(|(tag, _)| tag.to_owned()).collect(),
+                ..servers(reports)
+            });
+        }
+        models.sort_by_key(|it| {
+            let is_whole = !it.is_current_lost && it.lost_tags.is_empty();
+            (is_whole, it.refusing.is_none(), it.lagging.is_none() && it.silent.is_none(), it.serving == 0)
+        });
+        models.truncate(MODELS_MAX);
+        Some(models)
+    }
+
+    /// The values of `attempt` that have a copy, or are in the journal of a node that may return.
+    fn count_values(&self, namespace: NamespaceId, keys: &Keys, attempt: Attempt) -> usize {
+        let folder = keys.folder(attempt);
+        let count = |state: &Shard| {
+            let availability = |key| state.locate(namespace, key, &BTreeSet::new()).map(|it| it.availability);
+            let values = state.list(namespace, folder.as_bytes(), None);
+            values.filter(|it| it.copies > 0 || availability(it.key) != Some(Availability::Lost)).count()
+        };
+        self.groups.shards.iter().map(|shard| shard.hosted.read(count)).sum()
+    }
+}
+
+/// A status that has only the groups of servers.
+fn servers(v1::ListReadersReply { mut readers, silent, .. }: v1::ListReadersReply) -> v1::ModelStatus {
+    readers.retain(|it| !it.server.is_empty());
+    readers.dedup_by(|one, other| one.server == other.server);
+    let (refusing, others): (Vec<_>, Vec<_>) = readers.into_iter().partition(|it| it.refused != 0);
+    let (lagging, serving): (Vec<_>, Vec<_>) = others.into_iter().partition(|it| it.lags);
+    let count = |servers: &[v1::HeadReader]| u32::try_from(servers.len()).unwrap_or(u32::MAX);
+    let group = |servers: &[v1::HeadReader]| {
+        let names = servers.iter().take(NAMES_MAX).map(|it| it.server.clone()).collect();
+        let error = servers.iter().map(|it| &it.error).find(|it| !it.is_empty()).cloned().unwrap_or_default();
+        Some(v1::ServerGroup { count: count(servers), names, error }).filter(|it| it.count > 0)
+    };
+    let (lagging, refusing, silent) = (group(&lagging), group(&refusing), group(&silent));
+    v1::ModelStatus { serving: count(&serving), lagging, refusing, silent, ..Default::default() }
+}
