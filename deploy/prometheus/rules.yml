@@ -352,6 +352,38 @@ groups:
           summary: "A delete of {{ $labels.cluster }} has been pending for {{ $value | humanizeDuration }}"
           description: "The origin may still hold the object, and its key cannot be used again."
           runbook_url: docs/operate/alerts.md#quarrydeletespending
+      - alert: QuarryWeightsLost
+        expr: "max by (cluster, namespace, model) (quarry_meta_weights_lost) > 0"
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "The current version of {{ $labels.namespace }}/{{ $labels.model }}, or a tagged one, is lost"
+          description: "No server can load it."
+          runbook_url: docs/operate/alerts.md#quarryweightslost
+      - alert: QuarryWeightsRefused
+        expr: "max by (cluster, namespace, model) (quarry_meta_weights_servers{state=\"refusing\"}) > 0"
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} servers of {{ $labels.namespace }}/{{ $labels.model }} refuse their next version"
+          description: "They keep an older one."
+          runbook_url: docs/operate/alerts.md#quarryweightsrefused
+      - alert: QuarryWeightsLagging
+        expr: "max by (cluster, namespace, model) (quarry_meta_weights_servers{state=\"lagging\"}) > 0"
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} servers of {{ $labels.namespace }}/{{ $labels.model }} do not switch"
+          description: "They answer with an older version."
+          runbook_url: docs/operate/alerts.md#quarryweightslagging
+      - alert: QuarryWeightsServersSilent
+        expr: "max by (cluster, namespace, model) (quarry_meta_weights_servers{state=\"silent\"}) > 0"
+        for: 2m
+        labels: { severity: info }
+        annotations:
+          summary: "{{ $value }} servers of {{ $labels.namespace }}/{{ $labels.model }} have stopped reporting"
+          description: "They have died, hang, or cannot reach the cluster."
+          runbook_url: docs/operate/alerts.md#quarryweightsserverssilent
       - alert: QuarryPartlyEncrypted
         expr: "quarry_encryption_data_keys == 0 and on (cluster) quarry_encryption_data_keys > 0"
         for: 2h

@@ -440,6 +440,26 @@ tests:
         eval_time: 30m
         exp_samples: []
 
+  - name: alerts about the weights of one model, also across a failover, but not for the short lag of another
+    interval: 1m
+    input_series:
+      - { series: 'quarry_meta_weights_lost{cluster="a", instance="1", namespace="m", model="bad"}', values: 1x8 stale }
+      - { series: 'quarry_meta_weights_lost{cluster="a", instance="2", namespace="m", model="bad"}', values: _x9 1x2 }
+      - { series: 'quarry_meta_weights_servers{cluster="a", namespace="m", model="bad", state="refusing"}', values: 1x10 }
+      - { series: 'quarry_meta_weights_servers{cluster="a", namespace="m", model="bad", state="lagging"}', values: 1x10 }
+      - { series: 'quarry_meta_weights_servers{cluster="a", namespace="m", model="bad", state="silent"}', values: 1x10 }
+      - { series: 'quarry_meta_weights_lost{cluster="a", namespace="m", model="good"}', values: 0x10 }
+      - { series: 'quarry_meta_weights_servers{cluster="a", namespace="m", model="good", state="serving"}', values: 2x10 }
+      - { series: 'quarry_meta_weights_servers{cluster="a", namespace="m", model="good", state="lagging"}', values: 0x7 1x2 }
+    promql_expr_test:
+      - expr: count by (alertname, model) (ALERTS{alertstate="firing", alertname!="QuarryMetaAbsent"})
+        eval_time: 10m
+        exp_samples:
+          - { labels: '{alertname="QuarryWeightsLost", model="bad"}', value: 1 }
+          - { labels: '{alertname="QuarryWeightsRefused", model="bad"}', value: 1 }
+          - { labels: '{alertname="QuarryWeightsLagging", model="bad"}', value: 1 }
+          - { labels: '{alertname="QuarryWeightsServersSilent", model="bad"}', value: 1 }
+
   - name: encryption alerts in cluster a, but not for the progress of cluster b or for the plain cluster c
     interval: 5m
     input_series:

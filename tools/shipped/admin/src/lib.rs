@@ -32,6 +32,7 @@ pub(crate) use call::{call, with_channel};
 pub use groups::{balance_leaders, drain, finish_upgrade, stamp, transfer_leader};
 pub use health::{
     Health, State, Support, checkup::Checkup, late_after_ms, objects::ObjectCounts, outsiders::outsider_advice,
+    weights::warnings as weights_warnings,
 };
 pub use plan::{BootstrapPlan, PLAN_VERSION, PlanError, PlannedMeta};
 pub(crate) use status::silent;

@@ -34,7 +34,7 @@ pub struct Checkup {
     /// Checks that could not be made. They do not change the state.
     pub unchecked: Vec<String>,
     /// Drained data nodes, journals that are slow, nearly full or have found damage, bad disk tiers, origins without conditional writes, a fabric on a
-    /// loopback address, rails that share an interface, slow clients, and an upgrade or encryption that is not finished. They do not change the state.
+    /// loopback address, rails that share an interface, slow clients, servers of live weights that lag or are silent, and an upgrade or encryption that is not finished. They do not change the state.
     pub warnings: Vec<String>,
     /// What each warning is about.
     #[serde(skip)]
@@ -59,6 +59,7 @@ impl Checkup {
         if let Some(leader) = leader {
             let footprints = usage::footprints(metas.iter().map(|(_, reply)| *reply));
             checkup.warn("space", super::largest_users::warnings(leader, footprints));
+            checkup.warn("weights", super::weights::warnings(&leader.models));
         }
         checkup.warn("meta disk", metas.iter().filter_map(|(_, reply)| reply.disk_warning.clone()));
         checkup.warn("meta disk", durable::volatile_folders(&Vec::from_iter(metas.iter().map(|(_, reply)| *reply))));
@@ -102,7 +103,7 @@ impl Checkup {
     }
 
     /// The warnings, each after its topic: `disk tier`, `drain`, `encryption`, `fabric.bind`, `fabric.rails`, `journal`,
-    /// `meta disk`, `origin`, `slow client`, `space` or `upgrade`.
+    /// `meta disk`, `origin`, `slow client`, `space`, `upgrade` or `weights`.
     pub fn warnings_by_topic(&self) -> impl Iterator<Item = (&'static str, &String)> {
         self.topics.iter().copied().zip(&self.warnings)
     }

@@ -199,6 +199,9 @@ impl Health {
         for problem in durable::problems(&DurableShard::all(replies.iter().copied()), &directory.data_nodes) {
             health.add(State::Degraded, problem);
         }
+        for problem in super::weights::problems(&directory.models) {
+            health.add(State::Degraded, problem);
+        }
         health
     }
 

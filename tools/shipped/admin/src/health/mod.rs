@@ -7,6 +7,7 @@
 //! - `largest_users.rs` names the namespace that uses most of a full resource.
 //! - `budget.rs` judges the use of the metadata budget.
 //! - `objects.rs` fetches and interprets the counts of objects.
+//! - `weights.rs` describes lost versions of live weights, and their servers.
 //! - `outsiders.rs` diagnoses meta nodes that reply but take no part in the cluster.
 //!
 //! A data node is *late* if it still counts as alive, but has been silent for long enough to report. The directory
@@ -21,6 +22,7 @@ mod largest_users;
 pub(super) mod objects;
 pub(super) mod outsiders;
 mod paths;
+pub(super) mod weights;
 
 use quarry_proto::v1;
 use quarry_wire::ids::NodeId;

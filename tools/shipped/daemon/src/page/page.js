@@ -229,6 +229,18 @@ function drawObjects(cluster) {
   byId("objects-section").hidden = cluster.objects.length === 0;
 }
 
+function drawWeights(cluster) {
+  const states = [["serving", ""], ["lagging", "warn"], ["refusing", "bad"], ["silent", "warn"]];
+  const heads = [["model"], ["current version", "plain"], ["lost tags"], ...states.map(([state]) => [state, "number"])];
+  table("weights", heads, cluster.models.map((model) => [
+    model.namespace + "/" + model.model,
+    model.current_lost ? element("span", model.current + " (lost)", "bad") : model.current || null,
+    model.lost_tags.length ? element("span", model.lost_tags.join(", "), "bad") : null,
+    ...states.map(([state, mark]) => element("span", count(model[state]), model[state] ? mark : "")),
+  ]));
+  byId("weights-section").hidden = cluster.models.length === 0;
+}
+
 function ofMember(member) {
   if (!member) return "not a member";
   if (member.role === null) return element("span", "silent", "bad");
@@ -274,7 +286,7 @@ function problems(cluster) {
   }
   const word = cluster.health.state === "healthy" && further.length ? "degraded" : cluster.health.state;
   const sentence = (text) => text[0].toUpperCase() + text.slice(1) + ".";
-  const found = [...cluster.health.problems, ...further, ...cluster.journal_warnings].map(sentence);
+  const found = [...cluster.health.problems, ...further, ...cluster.journal_warnings, ...cluster.weights_warnings].map(sentence);
   return { state: { healthy: "good", degraded: "warn", unavailable: "bad" }[word], word, found };
 }
 
@@ -295,6 +307,7 @@ function draw(cluster, at) {
   drawShards(cluster);
   drawDurable(cluster);
   drawObjects(cluster);
+  drawWeights(cluster);
   drawGroups(cluster);
   drawMetas(cluster);
   const { state, word, found } = problems(cluster);

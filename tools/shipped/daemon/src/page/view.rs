@@ -48,6 +48,8 @@ pub(super) fn cluster(own: &v1::StatusReply, reports: &[MetaReport], maps: &BTre
         "durable": durable.iter().map(|it| durable::shard_json(it.status)).collect::<Value>(),
         "durable_problems": durable::problems(&durable, &directory.data_nodes),
         "journal_warnings": durable::warnings(&directory.data_nodes),
+        "models": directory.models.iter().map(of_model).collect::<Value>(),
+        "weights_warnings": admin::weights_warnings(&directory.models),
         "data_nodes": directory.data_nodes.iter().map(|node| of_data_node(node, &directory.space, &shards, maps)).collect::<Value>(),
     })
 }
@@ -58,6 +60,21 @@ pub(super) fn add_objects(page: &mut Value, objects: Result<ObjectCounts, CallEr
         Ok(objects) => (objects.json(), objects.problems().into()),
         Err(error) => (json!([]), json!([format!("the states of objects are unknown: {error}")])),
     };
+}
+
+fn of_model(model: &v1::ModelStatus) -> Value {
+    let count = |group: &Option<v1::ServerGroup>| group.as_ref().map_or(0, |it| it.count);
+    json!({
+        "namespace": model.namespace,
+        "model": model.model,
+        "current": model.current,
+        "current_lost": model.is_current_lost,
+        "lost_tags": model.lost_tags,
+        "serving": model.serving,
+        "lagging": count(&model.lagging),
+        "refusing": count(&model.refusing),
+        "silent": count(&model.silent),
+    })
 }
 
 /// A shard's space, and the node that reported it.
