@@ -1,4 +1,4 @@
-//! `quarry weights import` against a cluster. Its unit tests have the single rules.
+//! `quarry weights` against a cluster. Its unit tests have the single rules.
 
 use crate::{code, text, values::Fixture};
 use serde_json::{Map, Value, json};
@@ -65,4 +65,53 @@ async fn an_import_publishes_a_whole_model_and_no_accident() {
 
     fixture.done("weights rm quarry://models/m");
     assert_eq!(text(&fixture.done("ls -n models")), "");
+}
+
+#[tokio::test]
+async fn a_tagged_version_stays_and_is_copied_and_exported_with_its_id_and_its_files() {
+    let fixture = Fixture::with_region("128MiB").await;
+    fixture.done("namespace create models --class memory --copies 1 --quota 32MiB");
+    let done = |line: &str| serde_json::from_slice::<Value>(&fixture.done(&format!("-o json weights {line}"))).unwrap();
+    let refused = |line: &str, cause: &str| {
+        let output = fixture.on(&format!("weights {line}"));
+        assert!(code(&output) > 0 && text(&output.stderr).contains(cause), "{line}: {}", text(&output.stderr));
+    };
+    let import = |step: u8| {
+        fixture.file("model/model.safetensors", &safetensors(&["a", "b"], step.into()));
+        done(&format!("import {} quarry://models/m --step {step}", fixture.path("model")))["version"].clone()
+    };
+    let tokenizer = "many tokens ".repeat(200_000);
+    for (name, content) in [("config.json", "{}"), ("tokenizer.json", &tokenizer), ("notes.txt", "private")] {
+        fixture.file(&format!("model/{name}"), content.as_bytes());
+    }
+
+    let first = import(1);
+    done("tag quarry://models/m 1 prod");
+    let [_, _, fourth] = [2, 3, 4].map(import);
+    refused("tag quarry://models/m 2 old", "no version with the step 2");
+    refused("tag quarry://models/m 4 4th", "begins with a letter");
+    refused("rm quarry://models/m", "first remove the tags prod");
+    refused("rm quarry://models/m@prod", "leave out @prod");
+    let kept = done("ls quarry://models/m")[0]["versions"].clone();
+    assert_eq!((&kept[2]["version"], &kept[2]["tags"], &kept[3]), (&first, &json!(["prod"]), &Value::Null));
+
+    assert_eq!(done("cp quarry://models/m quarry://models/release")["version"], fourth);
+    refused("cp quarry://models/m@prod quarry://models/release", "rewind");
+    for _ in 0..2 {
+        assert_eq!(done("cp quarry://models/m@prod quarry://models/release --rewind")["version"], first);
+    }
+    done("untag quarry://models/m prod");
+    done("rm quarry://models/m");
+
+    let export = format!("export quarry://models/release {}", fixture.path("out"));
+    assert_eq!(done(&export)["version"], first);
+    refused(&export, "not empty");
+    let read = |name: &str| std::fs::read(fixture.path(&format!("out/{name}"))).unwrap();
+    assert!(read("config.json") == b"{}" && read("tokenizer.json") == tokenizer.as_bytes());
+    assert!(read("model.safetensors").ends_with(&1_f32.to_le_bytes().repeat(2)));
+    assert_eq!(std::fs::read_dir(fixture.path("out")).unwrap().count(), 3);
+
+    done("tag quarry://models/release 1 prod");
+    fixture.done("namespace clear models --yes");
+    assert_eq!(done("ls quarry://models"), json!([]));
 }

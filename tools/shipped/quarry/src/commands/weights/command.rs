@@ -1,65 +1,133 @@
 //! Runs the subcommands of `quarry weights`, and prints their results.
 
-use super::import::{Outcome, Receipt, Request, import};
+use super::{
+    export::export,
+    fit::check_fit,
+    import::{Outcome, Receipt, Request, import},
+    ls::{ls, version_json},
+};
 use crate::{
     cli::WeightsCommand,
     commands::{
-        objects::{location::Location, printable},
+        objects::location::Location,
         values::{DeadlineScope, close, connect},
     },
 };
 use quarry_client::{
     Client,
-    weights::{Rewind, VersionId, VersionInfo, Weights, WeightsError},
+    weights::{HeldVersion, Rewind, VersionId, Weights, WeightsError},
 };
 use quarry_tools_common::{
-    exit::{Code, Failure, Format},
+    exit::{Failure, Format},
     machine,
-    output::table,
     stdout::line,
 };
 use serde_json::{Value, json};
-use std::time::{Duration, UNIX_EPOCH};
+use std::ffi::OsStr;
+
+/// `name` may end with `@` and a version's name.
+struct ModelUrl {
+    namespace: String,
+    name: String,
+}
+
+impl ModelUrl {
+    fn parse(url: &OsStr) -> Result<Self, Failure> {
+        match Location::parse(url)? {
+            Location::Remote { namespace, path, .. } => Ok(Self { namespace, name: path }),
+            Location::Standard | Location::Local(_) => {
+                Err(Failure::usage("expected a model as quarry://NAMESPACE/MODEL"))
+            }
+        }
+    }
+
+    async fn open(&self, client: &Client) -> Result<Weights, Failure> {
+        Ok(client.weights(&self.namespace, &self.name).await?)
+    }
+
+    /// For a command that changes the model, and must not seem to concern one version.
+    async fn open_whole(&self, client: &Client) -> Result<Weights, Failure> {
+        let weights = self.open(client).await?;
+        match weights.follows() {
+            Some(name) => Err(Failure::usage(format!("this command takes a whole model, so leave out @{name}"))),
+            None => Ok(weights),
+        }
+    }
+}
 
 pub(crate) async fn run(command: WeightsCommand, format: Format) -> Result<(), Failure> {
     let (WeightsCommand::Import { model, .. }
+    | WeightsCommand::Export { model, .. }
     | WeightsCommand::Activate { model, .. }
+    | WeightsCommand::Tag { model, .. }
+    | WeightsCommand::Untag { model, .. }
+    | WeightsCommand::Cp { model, .. }
     | WeightsCommand::Ls(model)
     | WeightsCommand::Rm(model)) = &command;
-    let Location::Remote { namespace, path: name, .. } = Location::parse(&model.url)? else {
-        return Err(Failure::usage("expected a model as quarry://NAMESPACE/MODEL"));
-    };
+    let url = ModelUrl::parse(&model.url)?;
     let client = connect(&model.connect, DeadlineScope::Series).await?;
-    let work = async {
-        let open = || client.weights(&namespace, &name);
-        match &command {
-            WeightsCommand::Ls(_) => ls(&client, &namespace, &name, format).await,
-            WeightsCommand::Import { source, step, rewind, force, .. } => {
-                let rewind = if *rewind { Rewind::Allow } else { Rewind::Refuse };
-                let request = Request { step: *step, rewind, force: *force };
-                let weights = open().await?;
-                print_import(format, &import(&client.namespace(&namespace).await?, &weights, source, request).await?)
-            }
-            WeightsCommand::Activate { version, .. } => {
-                let weights = open().await?;
-                let id = find(&weights, version).await?;
-                weights.activate(id).await?;
-                print(format, json!({ "version": id.to_string() }), &format!("activated {id}"))
-            }
-            WeightsCommand::Rm(_) => {
-                let weights = open().await?;
-                Receipt::delete(&client.namespace(&namespace).await?, weights.name()).await?;
-                weights.remove().await?;
-                print(format, json!({ "model": name }), &format!("removed {name}"))
-            }
-        }
-    };
-    let result = Box::pin(work).await;
+    let result = Box::pin(execute(&client, &url, &command)).await;
     close(client).await;
-    result
+    let (json, text) = result?;
+    Ok(if format == Format::Json { line(json) } else { line(text) }?)
 }
 
-fn print_import(format: Format, outcome: &Outcome) -> Result<(), Failure> {
+/// Returns the result as JSON and as text.
+async fn execute(client: &Client, url: &ModelUrl, command: &WeightsCommand) -> Result<(Value, String), Failure> {
+    let rewind_of = |is_allowed: &bool| if *is_allowed { Rewind::Allow } else { Rewind::Refuse };
+    match command {
+        WeightsCommand::Ls(_) => ls(client, &url.namespace, &url.name).await,
+        WeightsCommand::Import { source, step, rewind, force, adapter, .. } => {
+            let request = Request { step: *step, rewind: rewind_of(rewind), force: *force, is_adapter: *adapter };
+            let (weights, namespace) = (url.open_whole(client).await?, client.namespace(&url.namespace).await?);
+            Ok(describe_import(&import(client, &namespace, &weights, source, request).await?))
+        }
+        WeightsCommand::Export { folder, .. } => {
+            let Location::Local(folder) = Location::parse(folder)? else {
+                return Err(Failure::usage("an export needs a local folder").hint("quarry cp -r then uploads that"));
+            };
+            let held = url.open(client).await?.open_followed().await?;
+            Box::pin(export(&held, &folder)).await?;
+            Ok((version_json(held.info()), format!("exported {} to {}", held.info().id, folder.display())))
+        }
+        WeightsCommand::Cp { source, rewind, force, .. } => {
+            let weights = url.open_whole(client).await?;
+            let held = ModelUrl::parse(source)?.open(client).await?.open_followed().await?;
+            if !force {
+                check_successor(&weights, &held).await?;
+            }
+            let version = weights.copy(&held, rewind_of(rewind)).await?;
+            Ok((version_json(&version), format!("copied {}, {}", version.id, machine::size(version.bytes))))
+        }
+        WeightsCommand::Activate { version, .. } => {
+            let weights = url.open_whole(client).await?;
+            let id = find(&weights, version).await?;
+            weights.activate(id).await?;
+            Ok((json!({ "version": id.to_string() }), format!("activated {id}")))
+        }
+        WeightsCommand::Tag { version, tag, .. } => {
+            let weights = url.open_whole(client).await?;
+            let id = find(&weights, version).await?;
+            weights.tag(id, tag).await?;
+            Ok((json!({ "version": id.to_string(), "tag": tag }), format!("tagged {id} as {tag}")))
+        }
+        WeightsCommand::Untag { tag, .. } => {
+            url.open_whole(client).await?.untag(tag).await?;
+            Ok((json!({ "tag": tag }), format!("removed the tag {tag}")))
+        }
+        WeightsCommand::Rm(_) => {
+            let weights = url.open_whole(client).await?;
+            // With tags, the removal is refused.
+            if weights.tags().await?.is_empty() {
+                Receipt::delete(&client.namespace(&url.namespace).await?, weights.name()).await?;
+            }
+            weights.remove().await?;
+            Ok((json!({ "model": url.name }), format!("removed {}", url.name)))
+        }
+    }
+}
+
+fn describe_import(outcome: &Outcome) -> (Value, String) {
     let (current, text) = match outcome {
         Outcome::Published(version) => (version, format!("published {}, {}", version.id, machine::size(version.bytes))),
         Outcome::Skipped { imported, current } => {
@@ -68,69 +136,19 @@ fn print_import(format: Format, outcome: &Outcome) -> Result<(), Failure> {
     };
     let mut json = version_json(current);
     json["published"] = matches!(outcome, Outcome::Published(_)).into();
-    print(format, json, &text)
+    (json, text)
 }
 
-/// The version that a user means by an ID or a step.
-async fn find(weights: &Weights, text: &str) -> Result<VersionId, Failure> {
-    let Ok(step) = text.parse::<u64>() else { return Ok(text.parse()?) };
-    let versions = weights.versions().await?;
-    match Vec::from_iter(versions.iter().filter(|version| version.id.step() == step))[..] {
-        [only] => Ok(only.id),
-        [] => Err(Failure::new(Code::NotFound, format!("no kept version has step {step}"))
-            .hint("quarry weights ls lists them")),
-        _ => Err(Failure::usage(format!("several versions have step {step}"))
-            .hint("name one as quarry weights ls prints it")),
+/// Refuses a version that the servers of the model's current one could not take.
+async fn check_successor(weights: &Weights, next: &HeldVersion) -> Result<(), Failure> {
+    match weights.open_followed().await {
+        Ok(current) => check_fit(current.tensors(), next.tensors()),
+        Err(WeightsError::NotFound { .. } | WeightsError::Lost { .. }) => Ok(()),
+        Err(error) => Err(error.into()),
     }
 }
 
-async fn ls(client: &Client, namespace: &str, name: &str, format: Format) -> Result<(), Failure> {
-    let names = if name.is_empty() { client.models(namespace).await? } else { vec![name.to_owned()] };
-    let mut versions = table(&["model", "version", "state", "size", "published", "servers"]);
-    let mut servers = table(&["model", "server", "version", "error"]);
-    let mut models = Vec::new();
-    for name in names {
-        let weights = client.weights(namespace, &name).await?;
-        let following = weights.servers().await?;
-        let mut listed = Vec::new();
-        for (age, version) in weights.versions().await?.iter().rev().enumerate() {
-            let state = match weights.check_whole(version).await {
-                Ok(()) if age == 0 => "current",
-                Ok(()) => "kept",
-                Err(WeightsError::Lost { .. }) => "lost",
-                Err(WeightsError::NotFound { .. }) => continue,
-                Err(error) => return Err(error.into()),
-            };
-            let published = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(version.published_ms));
-            let count = following.iter().filter(|server| server.version == Some(version.id)).count();
-            let (id, size) = (version.id.to_string(), machine::size(version.bytes));
-            versions.add_row([name.clone(), id, state.to_owned(), size, published.to_string(), count.to_string()]);
-            let mut row = version_json(version);
-            row["state"] = state.into();
-            listed.push(row);
-        }
-        let mut reported = Vec::new();
-        for server in following {
-            let version = server.version.map(|id| id.to_string());
-            reported.push(json!({ "name": server.name, "version": version, "error": server.error }));
-            let version = version.unwrap_or_else(|| "none".to_owned());
-            servers.add_row([name.clone(), printable(&server.name), version, printable(&server.error)]);
-        }
-        models.push(json!({ "model": weights.name(), "versions": listed, "servers": reported }));
-    }
-
-    if !name.is_empty() && versions.is_empty() && servers.is_empty() {
-        return Err(WeightsError::NotFound { model: name.to_owned(), version: None }.into());
-    }
-    let text = if servers.is_empty() { versions.to_string() } else { format!("{versions}\n\n{servers}") };
-    print(format, models.into(), &text)
-}
-
-fn version_json(version: &VersionInfo) -> Value {
-    let VersionInfo { id, bytes, published_ms, .. } = version;
-    json!({ "version": id.to_string(), "step": id.step(), "bytes": bytes, "published_ms": published_ms })
-}
-
-fn print(format: Format, json: Value, text: &str) -> Result<(), Failure> {
-    Ok(if format == Format::Json { line(json) } else { line(text) }?)
+async fn find(weights: &Weights, name: &str) -> Result<VersionId, Failure> {
+    let found = weights.find(&name.parse().map_err(WeightsError::from)?).await;
+    Ok(found.map_err(|error| Failure::from(error).hint("quarry weights ls lists the kept versions"))?.id)
 }

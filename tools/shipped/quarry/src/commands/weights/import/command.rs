@@ -1,9 +1,12 @@
 //! The steps of an import. Over a current version, all checks come before the attempt, which would fence the trainer.
 
 use super::{
+    super::{
+        fit::check_fit,
+        pieces::{self, GROUP_BYTES},
+    },
     finite::has_diverged,
     guard::{self, Current, Decision, Request},
-    pieces,
     receipt::Receipt,
     source::Source,
 };
@@ -11,8 +14,9 @@ use crate::commands::{
     objects::printable,
     values::interrupt::{end, interruption},
 };
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 use quarry_client::{
-    Namespace,
+    Client, Namespace,
     weights::{Attempt, Layout, Slice, Tensor, VersionId, VersionInfo, Weights, WeightsError},
 };
 use quarry_tools_common::{
@@ -20,10 +24,10 @@ use quarry_tools_common::{
     machine,
 };
 use ring::digest::{Context, SHA256};
-use std::{path::Path, sync::Arc};
+use std::{ffi::OsStr, sync::Arc};
 
-/// An import keeps at most this many bytes of tensors in memory.
-const GROUP_BYTES: usize = 512 << 20;
+/// The pieces that are read at once, which hides the round trips to a folder of objects.
+const READS: usize = 8;
 /// A message may quote a file, so only this many bytes of its start and of its end are shown.
 const MESSAGE_END_BYTES: usize = 400;
 
@@ -48,13 +52,14 @@ struct Import<'a> {
 }
 
 pub(crate) async fn import(
+    client: &Client,
     namespace: &Namespace,
     weights: &Weights,
-    path: &Path,
+    path: &OsStr,
     request: Request,
 ) -> Result<Outcome, Failure> {
     let work = async {
-        let source = Source::open(path)?;
+        let source = Source::open(client, path, request.is_adapter).await?;
         check_size(namespace, &source, request.force)?;
         let groups = pieces::groups(source.tensors().cloned().collect(), GROUP_BYTES)?;
         let layout = Layout::plan(&groups)?;
@@ -92,13 +97,16 @@ impl Import<'_> {
         };
         let mut hash = Context::new(&SHA256);
         for group in &self.groups {
-            self.read(group, &mut hash)?;
+            self.read(group, &mut hash).await?;
         }
         let sha256 = hash.finish();
-        let imported = receipt.filter(|receipt| receipt.sha256 == sha256.as_ref()).map(|receipt| receipt.version);
+        let is_same = |it: &Receipt| {
+            it.sha256 == sha256.as_ref() && it.files_sha256.as_ref().is_none_or(|it| *it == self.files_sha256())
+        };
+        let imported = receipt.filter(is_same).map(|receipt| receipt.version);
         let decision = guard::decide(self.request, current, imported)?;
         if let (Decision::Publish { .. }, Some(tensors)) = (&decision, tensors) {
-            guard::check_fit(&tensors, self.layout.tensors())?;
+            check_fit(&tensors, self.layout.tensors())?;
         }
         Ok(decision)
     }
@@ -130,22 +138,36 @@ impl Import<'_> {
     async fn write(&self, attempt: Attempt) -> Result<VersionInfo, Failure> {
         let mut hash = Context::new(&SHA256);
         for (rank, group) in self.groups.iter().enumerate() {
-            self.weights.write(attempt, &self.layout, rank, &self.read(group, &mut hash)?).await?;
+            self.weights.write(attempt, &self.layout, rank, &self.read(group, &mut hash).await?).await?;
         }
-        let version = self.weights.commit(attempt, &self.layout).await?;
-        let receipt = Receipt { sha256: hash.finish().as_ref().to_vec(), version: version.id };
+        let version = self.weights.commit_with_files(attempt, &self.layout, &self.source.small_files).await?;
+        let receipt = Receipt {
+            sha256: hash.finish().as_ref().to_vec(),
+            files_sha256: Some(self.files_sha256()),
+            version: version.id,
+        };
         if let Err(error) = receipt.write(self.namespace, self.weights.name()).await {
             tracing::warn!(%error, "import not recorded; a repeat will be refused");
         }
         Ok(version)
     }
 
+    fn files_sha256(&self) -> Vec<u8> {
+        let mut hash = Context::new(&SHA256);
+        for (name, bytes) in self.source.small_files.iter() {
+            hash.update(format!("{name:?} {}", bytes.len()).as_bytes());
+            hash.update(bytes);
+        }
+        hash.finish().as_ref().to_vec()
+    }
+
     /// Reads and checks the pieces of a group, and adds them to `hash`.
-    fn read(&self, group: &[Slice], hash: &mut Context) -> Result<Vec<(Slice, Vec<u8>)>, Failure> {
+    async fn read(&self, group: &[Slice], hash: &mut Context) -> Result<Vec<(Slice, Vec<u8>)>, Failure> {
         let mut pieces = Vec::new();
-        for piece in group {
+        let contents: Vec<_> =
+            stream::iter(group).map(|piece| self.source.read(piece)).buffered(READS).try_collect().await?;
+        for (piece, bytes) in group.iter().zip(contents) {
             let Tensor { name, dtype, shape, .. } = piece.tensor();
-            let bytes = self.source.read(piece)?;
             if !self.request.force && has_diverged(piece.tensor(), &bytes) {
                 return Err(Failure::error(format!("the tensor {name:?} has NaN or infinity"))
                     .hint("import another checkpoint, or pass --force if the model needs these values"));

@@ -13,7 +13,33 @@ const INDEX: &str = "model.safetensors.index.json";
 const PICKLES: [&str; 2] = ["pytorch_model.bin", "pytorch_model.bin.index.json"];
 const ADAPTER: &str = "adapter_model.safetensors";
 const ADAPTER_CONFIG: &str = "adapter_config.json";
-const MERGE_HINT: &str = "import a folder that has only the result of merge_and_unload().save_pretrained()";
+const MERGE_HINT: &str =
+    "pass --adapter, or import a folder that has only the result of merge_and_unload().save_pretrained()";
+/// The subfolder of a tokenizer's further chat templates.
+pub(super) const TEMPLATES: &str = "additional_chat_templates";
+/// The start and the end of the names of the small files that Transformers reads. Other files may be private.
+const SMALL_FILES: [(&str, &str); 20] = [
+    (CONFIG, CONFIG),
+    ("generation_config.json", "json"),
+    ("", "processor_config.json"),
+    ("hf_quant_config.json", "json"),
+    ("quantize_config.json", "json"),
+    ("tokenizer", ".json"),
+    ("special_tokens_map.json", "json"),
+    ("added_tokens.json", "json"),
+    ("vocab.", "json"),
+    ("vocab.", "txt"),
+    ("merges.txt", "txt"),
+    ("", ".model"),
+    ("", ".tiktoken"),
+    ("chat_template.", "jinja"),
+    ("chat_template.", "json"),
+    ("configuration_", ".py"),
+    ("modeling_", ".py"),
+    ("tokenization_", ".py"),
+    ("processing_", ".py"),
+    ("image_processing_", ".py"),
+];
 
 /// The files to read: one index, or safetensors files. `configured` is `transformers_weights` of the configuration.
 pub(super) fn choose(names: &BTreeSet<String>, configured: Option<&str>) -> Result<Vec<String>, Failure> {
@@ -49,10 +75,27 @@ pub(super) fn choose(names: &BTreeSet<String>, configured: Option<&str>) -> Resu
     Ok(shards.into_iter().map(|(name, _)| name.clone()).collect())
 }
 
+/// The same for an adapter.
+pub(super) fn choose_adapter(names: &BTreeSet<String>) -> Result<Vec<String>, Failure> {
+    match [ADAPTER_CONFIG, ADAPTER].into_iter().find(|name| !names.contains(*name)) {
+        Some(missing) => Err(Failure::usage(format!("the folder lacks {missing}"))
+            .hint("name a folder that save_pretrained() of PEFT has written")),
+        None => Ok(vec![ADAPTER.to_owned()]),
+    }
+}
+
+/// Whether a version carries the file `name` of its folder.
+pub(super) fn is_small_file(name: &str, is_adapter: bool) -> bool {
+    let is_known = SMALL_FILES.iter().any(|(start, end)| name.starts_with(start) && name.ends_with(end));
+    is_known && !name.starts_with('.') || is_adapter && name == ADAPTER_CONFIG
+}
+
 /// Refuses a file that the user has named, if its name shows that it is only a part of a model.
 pub(super) fn check_alone(name: &str) -> Result<(), Failure> {
     if name == ADAPTER {
-        return Err(Failure::usage(format!("{name} is an adapter, not a model")).hint(MERGE_HINT));
+        return Err(
+            Failure::usage(format!("{name} is an adapter, not a model")).hint("import its folder with --adapter")
+        );
     }
     match Shard::parse(name) {
         Some(Shard { number, count, .. }) if (number, count) != (1, 1) => {
@@ -121,6 +164,16 @@ mod tests {
         for (names, cause) in cases {
             let refusal = chosen(names, None).unwrap_err().to_string();
             assert!(refusal.contains(cause), "{names:?}: {refusal}");
+        }
+    }
+
+    #[test]
+    fn a_version_carries_only_the_small_files_that_transformers_reads() {
+        for name in [CONFIG, "tokenizer_config.json", "tokenizer.model", "preprocessor_config.json", "modeling_a.py"] {
+            assert!(is_small_file(name, false), "{name}");
+        }
+        for name in [INDEX, ADAPTER_CONFIG, "config.json.bak", "._tokenizer.model", "trainer_state.json", "train.py"] {
+            assert!(!is_small_file(name, false), "{name}");
         }
     }
 

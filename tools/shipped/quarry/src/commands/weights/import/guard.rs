@@ -1,8 +1,7 @@
 //! Decides whether an import may replace the current version. No I/O.
 
-use quarry_client::weights::{Rewind, Tensor, VersionId};
+use quarry_client::weights::{Rewind, VersionId};
 use quarry_tools_common::exit::{Code, Failure};
-use std::collections::BTreeMap;
 
 /// The options of an import.
 #[derive(Clone, Copy)]
@@ -10,6 +9,7 @@ pub(crate) struct Request {
     pub(crate) step: Option<u64>,
     pub(crate) rewind: Rewind,
     pub(crate) force: bool,
+    pub(crate) is_adapter: bool,
 }
 
 /// The model's current version.
@@ -30,7 +30,7 @@ pub(super) enum Decision {
     },
 }
 
-/// `imported` is the version of the model's last import, if that had the same tensors.
+/// `imported` is the version of the model's last import, if that had the same tensors and files.
 pub(super) fn decide(request: Request, current: Current, imported: Option<VersionId>) -> Result<Decision, Failure> {
     let Current { id, is_lost } = current;
     if request.force {
@@ -53,39 +53,11 @@ pub(super) fn decide(request: Request, current: Current, imported: Option<Versio
     }
 }
 
-/// Refuses tensors that the servers of the current version could not take.
-pub(super) fn check_fit(current: &[Tensor], offered: &[Tensor]) -> Result<(), Failure> {
-    let (current, offered) = (by_name(current), by_name(offered));
-    let fits = |name: &str| match (current.get(name), offered.get(name)) {
-        (Some(old), Some(new)) => old.shape == new.shape && (old.dtype == new.dtype || is_plain(old) && is_plain(new)),
-        _ => is_optional(name),
-    };
-    let Some(name) = current.keys().chain(offered.keys()).find(|name| !fits(name)) else { return Ok(()) };
-    let [old, new] = [&current, &offered]
-        .map(|it| it.get(name).map_or_else(|| "absent".to_owned(), |it| format!("{} {:?}", it.dtype, it.shape)));
-    let why = format!("the tensor {name:?} is {new} in the files, but {old} in the current version");
-    Err(Failure::new(Code::Conflict, why).hint("to import another model, pass --force and restart the servers"))
-}
-
-fn by_name(tensors: &[Tensor]) -> BTreeMap<&str, &Tensor> {
-    tensors.iter().map(|tensor| (tensor.name.as_str(), tensor)).collect()
-}
-
-/// A model's files and its trainer often disagree about these. Only a server knows whether its model needs them.
-fn is_optional(name: &str) -> bool {
-    name.ends_with("lm_head.weight") || name.split('.').any(|part| matches!(part, "rotary_emb" | "mtp"))
-}
-
-/// Whether a server can cast it without a scale.
-fn is_plain(tensor: &Tensor) -> bool {
-    matches!(tensor.dtype.as_str(), "F16" | "BF16" | "F32" | "F64")
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const PLAIN: Request = Request { step: None, rewind: Rewind::Refuse, force: false };
+    const PLAIN: Request = Request { step: None, rewind: Rewind::Refuse, force: false, is_adapter: false };
 
     fn id(step: u64) -> VersionId {
         format!("{step}-1").parse().unwrap()
@@ -128,21 +100,5 @@ mod tests {
         assert_eq!(decide(at(5), lost(5), None).unwrap(), Decision::Publish { step: 5 });
         assert_eq!(decide(PLAIN, lost(5), Some(id(5))).unwrap(), Decision::Publish { step: 5 });
         assert!(decide(PLAIN, lost(46), None).is_err());
-    }
-
-    #[test]
-    fn only_optional_tensors_and_the_width_of_a_plain_float_may_change() {
-        let (a, b) = (Tensor::new("a", "BF16", [2, 3]), Tensor::new("b", "BF16", [2]));
-        let fit = |others: &[Tensor]| check_fit(&[a.clone(), b.clone()], &[std::slice::from_ref(&a), others].concat());
-        assert!(fit(&[Tensor::new("b", "F32", [2]), Tensor::new("lm_head.weight", "F32", [2])]).is_ok());
-        for (others, cause) in [
-            (vec![], r#""b" is absent in the files"#),
-            (vec![b.clone(), Tensor::new("c", "BF16", [2])], "but absent in the current version"),
-            (vec![Tensor::new("b", "BF16", [3])], "BF16 [3] in the files, but BF16 [2]"),
-            (vec![Tensor::new("b", "F8_E4M3", [2])], "F8_E4M3 [2] in the files"),
-        ] {
-            let refusal = fit(&others).unwrap_err().to_string();
-            assert!(refusal.contains(cause), "{refusal}");
-        }
     }
 }

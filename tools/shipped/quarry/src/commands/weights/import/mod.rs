@@ -4,8 +4,8 @@
 //! | --- | --- |
 //! | `command` | the steps of an import |
 //! | `source`, `folder` | which files are the model, and whether they are complete |
-//! | `file`, `header`, `entries` | one file, and its JSON in bounded memory |
-//! | `pieces`, `finite` | the parts in which tensors are read, and the check of their values |
+//! | `place`, `file`, `header`, `entries` | a folder, one file, and its JSON in bounded memory |
+//! | `finite` | the check of the tensors' values |
 //! | `guard`, `receipt` | whether the import may replace the current version, and the record by which it knows a repeat |
 
 mod command;
@@ -15,7 +15,7 @@ mod finite;
 mod folder;
 mod guard;
 mod header;
-mod pieces;
+mod place;
 mod receipt;
 mod source;
 

@@ -9,6 +9,8 @@ use serde::{Deserialize, Serialize};
 pub(crate) struct Receipt {
     /// Of the tensors' names, types, shapes and elements. An equal one skips an import, so a CRC would not do.
     pub(super) sha256: Vec<u8>,
+    /// Of the small files. An import of release 0.5.0 took none, and recorded none.
+    pub(super) files_sha256: Option<Vec<u8>>,
     pub(super) version: VersionId,
 }
 

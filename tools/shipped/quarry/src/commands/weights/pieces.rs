@@ -5,6 +5,9 @@
 use quarry_client::weights::{Layout, Slice, Tensor, WeightsError};
 use std::ops::Range;
 
+/// An import or an export keeps at most this many bytes of tensors in memory.
+pub(super) const GROUP_BYTES: usize = 512 << 20;
+
 /// Groups of at most `bytes_max`, which must fit an element. Together they cover each tensor once.
 pub(super) fn groups(tensors: Vec<Tensor>, bytes_max: usize) -> Result<Vec<Vec<Slice>>, WeightsError> {
     let mut groups = Vec::new();
