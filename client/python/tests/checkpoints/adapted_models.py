@@ -125,6 +125,11 @@ def check(policy: Weights, family: str, name: str) -> None:
     torch.testing.assert_close(own_elements(model), before, **EXACT)
 
 
+def publish_136_kib(policy: Weights) -> None:
+    sizes = {"hidden_size": 128, "intermediate_size": 256, "num_hidden_layers": 4, "head_dim": 64}
+    policy.publish(fsdp2(lora(build("untied", **sizes), target_modules="all-linear")), step=0, adapter=True)
+
+
 def check_refusals(intruder: Weights, adapter: Weights, whole: Weights) -> None:
     """`intruder` names the same model as `adapter`, but belongs to another client."""
     model, two = lora(build("untied")), _second_of_two(build("untied"))

@@ -56,9 +56,30 @@ def test_a_cast_spares_what_the_model_keeps_in_float32(ranks: Group, policy: Wei
     ranks.run(call, "check_cast", policy, "float32 router", torch.bfloat16)
 
 
+def test_an_export_loads_with_the_published_type_and_equal_logits(
+    ranks: Group, cluster: LocalCluster, models: str, policy: Weights, tmp_path: Path
+) -> None:
+    export = [
+        "quarry",
+        "weights",
+        "export",
+        f"quarry://{models}/policy",
+        f"{tmp_path}/out",
+        f"--cluster={cluster.file}",
+    ]
+    ranks.run(call, "check_export", policy, export, tmp_path / "out")
+
+
 @pytest.mark.parametrize("setup", ["LoRA with a trained head in FSDP2", "DoRA in compiled DDP"])
 def test_an_adapter_equals_that_of_save_pretrained_and_fills_another(ranks: Group, policy: Weights, setup: str) -> None:
     ranks.run(call, "adapted_models.check", policy, "tied", setup)
+
+
+def test_a_version_has_little_more_than_its_adapter(ranks: Group, client: Client, models: str, policy: Weights) -> None:
+    ranks.run(call, "adapted_models.publish_136_kib", policy)
+    values = client.namespace(models)
+    stored = sum(it.size for it in values.stat_many(values.list()) if it is not None)
+    assert 136 << 10 == policy.versions()[0].size < stored < 170 << 10
 
 
 def test_a_wrong_use_of_adapters_is_refused_and_fences_no_trainer(

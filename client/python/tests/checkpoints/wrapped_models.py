@@ -2,6 +2,7 @@
 
 import copy
 import json
+import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -258,13 +259,29 @@ def check(policy: Weights, family: str, name: str) -> None:
     torch.testing.assert_close(own_elements(model), before, rtol=0, atol=0)
 
 
+def check_export(policy: Weights, export: list[str], folder: Path) -> None:
+    """The command `export` writes `folder`, which loads with the type, the settings and the logits of the model."""
+    model, tokens = build("tied").eval(), torch.arange(1, 9).unsqueeze(0)
+    model.generation_config.max_new_tokens = 7
+    with folder_of(model) as own:
+        expected = auto_class("tied").from_pretrained(own, dtype=torch.bfloat16)
+    policy.publish(fsdp2(model), step=0, dtype=torch.bfloat16)
+    if dist.get_rank() == 0:
+        subprocess.run(export, check=True, timeout=60)
+        loaded = auto_class("tied").from_pretrained(folder)
+        assert (loaded.dtype, loaded.generation_config.max_new_tokens) == (torch.bfloat16, 7)
+        # With a cache, Transformers asks nothing of CUDA, whose stand-ins would not survive that.
+        assert torch.equal(loaded(tokens, use_cache=True).logits, expected(tokens, use_cache=True).logits)
+
+
 def check_cast(policy: Weights, family: str, dtype: torch.dtype) -> None:
     """`dtype` gives the types with which Transformers would load the checkpoint."""
     model = build(family)
     with folder_of(model) as folder:
         loaded = auto_class(family).from_pretrained(folder, dtype=dtype)
         expected, files = saved(loaded), saved_files(loaded)
+    config = model.config.to_dict()
     policy.publish(fsdp2(model), step=0, dtype=dtype)
     torch.testing.assert_close(published(policy), expected, rtol=0, atol=0)
     assert published_files(policy) == files
-    assert model.config.dtype == torch.float32
+    assert model.config.to_dict() == config
