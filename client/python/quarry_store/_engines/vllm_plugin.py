@@ -1,4 +1,4 @@
-"""Registers the connector, its early check and the loader. vLLM calls this in each process, also without Quarry."""
+"""Registers the connector, its early check, and live weights. vLLM calls this in each process, also without Quarry."""
 
 from collections.abc import Callable
 from contextlib import suppress
@@ -12,10 +12,11 @@ def register() -> None:
     """vLLM imports the connector only if its configuration names it."""
     from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
     from vllm.model_executor.model_loader import register_model_loader
-    from vllm.v1.engine.core import EngineCoreProc
+    from vllm.v1.engine.core import EngineCore, EngineCoreProc
     from vllm.v1.worker.worker_base import WorkerWrapperBase
 
-    from .._weights.live.vllm_gate import METHODS
+    from .._weights.live import vllm_gate
+    from .._weights.live.adapters import core as adapters
     from .._weights.live.vllm_loader import QuarryLoader
 
     # A second call finds the name taken.
@@ -23,7 +24,8 @@ def register() -> None:
         KVConnectorFactory.register_connector(_CONNECTOR, "quarry_store.vllm_connector", _CONNECTOR)
         register_model_loader("quarry")(QuarryLoader)
         WorkerWrapperBase.init_device = _checking_connector(WorkerWrapperBase.init_device)
-    for method in METHODS:
+        EngineCore.add_lora = adapters.refusing_urls(EngineCore.add_lora)
+    for method in (*vllm_gate.METHODS, *adapters.METHODS):
         setattr(EngineCoreProc, method.__name__, method)
 
 

@@ -4,22 +4,26 @@ import asyncio
 import os
 import re
 import signal
+import subprocess
 import threading
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
 import torch
+from safetensors.torch import save_file
 
 import quarry_store
 from quarry_store import HeldVersion, LocalCluster, LostError, TensorInfo, Version, Weights
+from quarry_store._weights.live.fetch import Progress
 from quarry_store._weights.live.fit import check_fit, check_scales
 from quarry_store._weights.live.follower import Follower
 from quarry_store._weights.live.source import Source
-from quarry_store._weights.live.stage import Needs, Progress, Stage
+from quarry_store._weights.live.stage import Needs, Stage
 from quarry_store._weights.live.tied_head import without_head
 from support import MIB, eventually, frozen, nodes
 
@@ -67,14 +71,14 @@ class TwoRanks:
 
 
 @contextmanager
-def serving(cluster: LocalCluster, namespace: str = "models") -> Iterator[TwoRanks]:
-    source = Source(f"quarry://{namespace}/policy", str(cluster.file))
+def serving(cluster: LocalCluster, namespace: str = "models", model: str = "policy") -> Iterator[TwoRanks]:
+    source = Source(f"quarry://{namespace}/{model}", str(cluster.file))
     engine, loop = TwoRanks(source), asyncio.new_event_loop()
     follower = Follower(source, engine, None)
     thread = threading.Thread(target=loop.run_forever)
     thread.start()
     try:
-        asyncio.run_coroutine_threadsafe(follower.start(8000), loop).result(60)
+        asyncio.run_coroutine_threadsafe(follower.start(model), loop).result(60)
         yield engine
         loop.call_soon_threadsafe(follower.stop)
     finally:
@@ -208,6 +212,54 @@ def test_a_sleeping_server_is_left_alone_and_after_a_failed_copy_takes_any_kept_
         assert engine.answers[-1] == {1}
 
 
+def test_a_server_moves_only_with_its_tag_even_if_it_has_no_weights(
+    cluster: LocalCluster, client: quarry_store.Client, models: str
+) -> None:
+    policy = client.weights(models, "policy")
+    first = policy.publish(state(0), step=0)
+    policy.tag(first, "prod")
+    policy.tag(first, "kept")
+    bad, unreleased = policy.publish(state(UNLOADABLE), step=1), policy.publish(state(2), step=2)
+    with serving(cluster, models, "policy@prod") as engine:
+        engine.unloadable.add(first.id)
+        policy.tag(bad, "prod")
+        eventually(lambda: engine.tried.count(bad.id) >= 2 <= engine.tried.count(first.id))
+        assert (set(engine.tried), engine.answers) == ({first.id, bad.id}, [{0}])
+
+        policy.tag(unreleased, "prod")
+        reports(policy, unreleased, lambda it: not it)
+        assert engine.answers == [{0}, {2}]
+
+
+def test_a_pinned_server_is_listed_and_ignores_a_repeat_of_its_step(
+    cluster: LocalCluster, client: quarry_store.Client, models: str
+) -> None:
+    policy = client.weights(models, "policy")
+    pinned = policy.publish(state(0), step=0)
+    with serving(cluster, models, "policy@0") as engine, serving(cluster, models) as canary:
+        policy.publish(state(1), step=0)
+        eventually(lambda: canary.answers == [{0}, {1}])
+        reports(policy, pinned, lambda it: not it)
+        assert engine.answers == [{0}]
+    assert policy.servers() == []
+
+
+def test_a_start_names_its_missing_tag_and_does_not_wait_for_a_retired_pin(
+    cluster: LocalCluster, client: quarry_store.Client, models: str
+) -> None:
+    policy = client.weights(models, "policy")
+    retired, *_ = (policy.publish(state(step), step=step) for step in range(3))
+    for selector, error, cause in [
+        ("prod", quarry_store.DeadlineError, "has no tag 'prod'"),
+        (retired.id, quarry_store.VersionNotFoundError, retired.id),
+    ]:
+        source = Source(f"quarry://{models}/policy@{selector}", str(cluster.file))
+        with pytest.raises(error, match=cause):
+            source.hold_current(None, 0.1)
+        with pytest.raises(error, match=cause):
+            asyncio.run(Follower(source, TwoRanks(source), None).start("server", 0.1))
+
+
 @pytest.mark.parametrize("pick", [min, max])
 def test_a_start_waits_for_the_version_after_a_lost_one(
     cluster: LocalCluster, client: quarry_store.Client, models: str, pick: Callable[..., str]
@@ -227,6 +279,17 @@ def test_a_start_waits_for_the_version_after_a_lost_one(
     source.load_current(None, 60, load)
     trainer.join()
     torch.testing.assert_close(loaded, state(1))
+
+
+def test_an_adapter_is_refused_as_a_whole_model(cluster: LocalCluster, models: str, tmp_path: Path) -> None:
+    url = f"quarry://{models}/policy"
+    save_file({f"q.lora_{it}.weight": torch.ones(2, 2) for it in "AB"}, tmp_path / "adapter_model.safetensors")
+    (tmp_path / "adapter_config.json").write_text('{"peft_type": "LORA"}')
+    command = ["quarry", "weights", "import", "--adapter", str(tmp_path), url]
+    subprocess.run(command, env=os.environ | {"QUARRY_CLUSTER": str(cluster.file)}, check=True, timeout=60)
+    with pytest.raises(quarry_store.ConfigurationError, match=f"it is an adapter, .* --lora-modules NAME={url}"):
+        with serving(cluster, models):
+            pass
 
 
 def test_a_tied_model_takes_a_head_only_as_a_copy_of_its_embedding(client: quarry_store.Client, models: str) -> None:

@@ -10,6 +10,7 @@ from vllm.config import LoRAConfig
 from vllm.lora.request import LoRARequest
 from vllm.v1.request import Request
 
+from quarry_store._weights.live.adapters.paths import path_of
 from support import link_blobs
 from vllm_either import start
 from vllm_rig import CHUNK_TOKENS, Engine, Start, folder
@@ -132,3 +133,14 @@ def test_a_finished_request_keeps_its_digest_and_a_snapshot_needs_none(serve: St
     engine.finish(local)
     gc.collect()
     assert digest(local) == before
+
+
+def test_the_id_names_a_version_from_quarry_unless_its_number_holds_other_weights(serve: Start, tmp_path: Path) -> None:
+    def version(number: int, name: str) -> LoRARequest:
+        return LoRARequest("sql", number, path_of(name))
+
+    first, second = serve(), serve()
+    assert run(first, version(1, "1-ab")) == 0
+    assert [run(second, version(1, "1-cd")), run(second, version(2, "1-ab"))] == [0, HIT]
+    first.core.add_lora(train(tmp_path, b"first", number=2))
+    assert run(first, version(2, "1-cd")) == 0

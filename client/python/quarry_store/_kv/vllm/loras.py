@@ -4,6 +4,8 @@ vLLM's keys name an adapter by its name and path. Its workers hold it by a numbe
 that number. Once the files change or a number is reused, Quarry cannot know which weights compute a chunk. The
 adapter is then private for good, because the engine's own cache may hold KV of both.
 
+A version that the server follows in Quarry needs none of this. Its path is its ID, and its number is never reused.
+
 `lora` is always one of vLLM's `LoRARequest`s.
 """
 
@@ -14,6 +16,7 @@ from dataclasses import dataclass
 from typing import Any
 from weakref import WeakValueDictionary, finalize
 
+from ..._weights.live.adapters.paths import version_at
 from ..identity.fingerprint import is_snapshot
 from ..identity.lora_files import LoraFiles, is_local
 
@@ -39,7 +42,7 @@ class Loras:
         return use.adapter.tag() if use else None
 
     def add_request(self, request: Any) -> None:
-        if request.lora_request is None:
+        if request.lora_request is None or self._is_published(request.lora_request):
             # An earlier request may have had this ID.
             self._uses.pop(request.request_id, None)
             return
@@ -68,6 +71,10 @@ class Loras:
         """The engine has dropped its own KV, and must not get that of a private adapter back."""
         for adapter in self._adapters.values():
             adapter.renew_private_tag()
+
+    def _is_published(self, lora: Any) -> bool:
+        """Whether the workers compute with the version that the path names. Only that path can load it."""
+        return version_at(lora.lora_path) is not None and lora.lora_int_id not in self._by_number
 
     def _activate(self, lora: Any) -> "_Adapter":
         """The workers use the adapter under its number from now on."""

@@ -9,6 +9,9 @@ from typing import Any
 
 from ..slices import TensorInfo
 
+ADAPTER_CONFIG = "adapter_config.json"
+"""A version is an adapter exactly if it has this file."""
+
 _LAYER = re.compile(r"^model\.layers\.(\d+)\.")
 _UNUSED = re.compile(r"(^|\.)(mtp\.|rotary_emb\.)")
 _WEIGHTS = ("weight", "qweight", "weight_packed")

@@ -3,35 +3,42 @@
 A server that cannot stage a version keeps serving its own, and tries again, unless the version does not fit. One whose
 copy fails has no usable weights. It stays paused until it has loaded another kept version. The cause may pass, so it
 refuses the version only after a second failure.
+
+The *current* version is the one that the server's URL names, which may be that of a tag.
 """
 
 import asyncio
-import socket
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from typing import NamedTuple, Protocol
+from typing import Generic, NamedTuple, Protocol, TypeVar
 
 from ..._core.calls import in_thread, run
-from ...errors import ConfigurationError, DeadlineError
+from ...errors import ConfigurationError, DeadlineError, VersionNotFoundError
+from ..handle import Reporter
+from .fetch import Progress
 from .fit import UnfitError, refusal
 from .source import START_SECONDS, Source, logger
-from .stage import Progress
 
 _POLL_SECONDS_MIN, _POLL_SECONDS_MAX = 0.01, 0.25
 _RETRY_SECONDS_MIN, _RETRY_SECONDS_MAX = 0.5, 10.0
-_WATCH_SECONDS = 30.0
-_NAME_BYTES_MAX = 100
+_WATCH_SECONDS, _START_WATCH_SECONDS = 30.0, 5.0
 # A model keeps fewer versions than this, and no other can become current again.
 _SETBACKS_MAX = 32
 
 
-class Engine(Protocol):
-    """The calls with which an engine's front end reaches all its ranks."""
-
+class Stages(Protocol):
     async def stage(self, version: str) -> Sequence[Progress]:
-        """The result of `Stage.advance` on each rank."""
+        """The result of `Fetch.advance` on each rank."""
+
+
+Ranks = TypeVar("Ranks", bound=Stages)
+
+
+class Engine(Stages, Protocol):
+    """The calls with which an engine's front end reaches all its ranks."""
 
     async def pause(self) -> bool:
         """Lets running requests finish, makes new ones wait, and empties the caches.
@@ -118,32 +125,55 @@ class _State:
         return sorted(fitting, key=lambda it: (it in self.setbacks, it != self.current, it != self.loaded))
 
 
-class Follower:
-    """`version` is the one that all ranks have loaded, if they agree."""
+class BaseFollower(ABC, Generic[Ranks]):
+    """Watches a model, and reports. `version` is the one that all ranks have loaded, if they agree."""
 
-    def __init__(self, source: Source, engine: Engine, version: str | None) -> None:
+    def __init__(self, source: Source, engine: Ranks, version: str | None) -> None:
         self._source, self._engine = source, engine
         self._state = _State(version)
         self._retry_seconds = _RETRY_SECONDS_MIN
+        self._reporter: Reporter | None = None
+        self._task: asyncio.Task[None] | None = None
 
-    async def start(self, port: int, timeout: float = START_SECONDS) -> None:
+    async def start(self, name: str, timeout: float = START_SECONDS) -> None:
         """Enters the server in the model's list, and follows in the background. Without weights, it first gets some."""
-        weights = await in_thread(lambda: self._source.weights)
-        self._reporter = await in_thread(lambda: weights.report(f"{socket.gethostname()}:{port}"[-_NAME_BYTES_MAX:]))
+        self._reporter = await in_thread(lambda: self._source.report(name))
         self._report()
         deadline = time.monotonic() + timeout
         while self._state.served is None:
             if self._state.refused:
-                raise ConfigurationError(self._state.error)
+                raise ConfigurationError(f"cannot start with {self._source.url}: {self._state.error}")
             if time.monotonic() > deadline:
-                cause = self._state.error or "publish or import one"
+                cause = self._state.error or self._source.absence()
                 raise DeadlineError(f"this server has got no version of {self._source.url}: {cause}")
-            await self._try_to_advance()
-        self._task = asyncio.create_task(self._follow())
+            if await self._has_version(min(max(deadline - time.monotonic(), 0), _START_WATCH_SECONDS)):
+                await self._try_to_advance()
+        # A step may be published again, and a pin must not move even then.
+        if not self._source.is_pinned:
+            self._task = asyncio.create_task(self._follow())
 
     def stop(self) -> None:
-        self._task.cancel()
-        self._reporter.close()
+        if self._task is not None:
+            self._task.cancel()
+        self._source.close()
+
+    @abstractmethod
+    async def _switch(self, version: str) -> None:
+        """Tries once to serve a version, and records the result."""
+
+    async def _has_version(self, seconds: float) -> bool:
+        """Raises if a pinned version is no longer kept. `_try_to_advance` deals with other errors."""
+        try:
+            if await self._watch(None, seconds) is None and not self._state.is_paused:
+                logger.info(
+                    "Quarry waits for a version, and the server starts once it has one. %s", self._source.absence()
+                )
+                return False
+        except VersionNotFoundError:
+            raise
+        except Exception as error:
+            logger.debug("Quarry: %s", error)
+        return True
 
     async def _follow(self) -> None:
         while True:
@@ -161,28 +191,75 @@ class Follower:
 
     async def _advance(self) -> None:
         state, current = self._state, await self._watch(None, _WATCH_SECONDS)
-        if current is None:
-            return
-        state.see(current)
-        self._report()
+        if current is not None:
+            state.see(current)
+            self._report()
         if state.is_paused:
             await self._recover()
+        elif current is None:
+            return
         elif current in (state.served, state.refused):
             await self._watch(current, _WATCH_SECONDS)
         else:
             await self._switch(current)
 
     async def _recover(self) -> None:
-        kept = await run(self._source.weights._native.versions())
-        failures = []
-        for version in self._state.ways_back([it["id"] for it in kept]):
+        state, failures = self._state, []
+        kept = [it["id"] for it in await run(self._source.weights._native.versions())]
+        if self._source.selector is not None:
+            # The others have not been released to this server.
+            kept = [it for it in kept if it in (state.current, state.loaded)]
+        for version in state.ways_back(kept):
             try:
                 await self._switch(version)
             except Exception as error:
                 failures.append(str(error))
             if not self._state.is_paused:
                 return
-        raise RuntimeError("; ".join(["no kept version loads, so publish another", *failures]))
+        summary = "no kept version loads, so publish another"
+        if self._source.selector is not None:
+            summary = f"neither {self._source.url} nor the server's own version loads, and it takes no other"
+        raise RuntimeError("; ".join([summary, *failures]))
+
+    def _warn(self, error: str) -> None:
+        served = self._state.served
+        has = f"keeps version {served}" if served else "has no weights"
+        logger.warning("Quarry: this server %s of %s: %s", has, self._source.url, error)
+        self._report()
+
+    def _report(self) -> None:
+        if self._reporter is not None:
+            self._reporter.set(self._state.served, error=self._state.error, refused=self._state.refused)
+
+    async def _wait_for_change(self, seconds: float) -> None:
+        """Waits before another try, unless the model gets a new version."""
+        try:
+            await self._watch(await self._watch(None, 0), seconds)
+        except Exception:
+            await asyncio.sleep(seconds)
+
+    async def _watch(self, after: str | None, seconds: float) -> str | None:
+        try:
+            return str((await run(self._source.weights._native.watch(after, seconds)))["id"])
+        except DeadlineError:
+            return None
+
+    async def _stage(self, version: str) -> None:
+        """Each rank's fetch ends by itself once it makes no progress."""
+        began = time.monotonic()
+        while True:
+            ranks = await self._engine.stage(version)
+            if all(it["is_staged"] for it in ranks):
+                return
+            if unfit := [it["failure"] or "" for it in ranks if it["is_unfit"]]:
+                raise UnfitError(min(unfit))
+            if failures := [it["failure"] for it in ranks if it["failure"]]:
+                raise RuntimeError(f"version {version} is not staged: {min(failures)}")
+            await asyncio.sleep(min(_POLL_SECONDS_MIN + (time.monotonic() - began) / 20, _POLL_SECONDS_MAX))
+
+
+class Follower(BaseFollower[Engine]):
+    """Follows whole models."""
 
     async def _switch(self, version: str) -> None:
         try:
@@ -218,37 +295,3 @@ class Follower:
             if not self._state.is_paused:
                 await self._engine.resume()
         return self._state.is_paused
-
-    def _warn(self, error: str) -> None:
-        served = self._state.served
-        logger.warning("Quarry: this server %s: %s", f"keeps version {served}" if served else "has no weights", error)
-        self._report()
-
-    def _report(self) -> None:
-        self._reporter.set(self._state.served, error=self._state.error, refused=self._state.refused)
-
-    async def _wait_for_change(self, seconds: float) -> None:
-        """Waits before another try, unless the model gets a new version."""
-        try:
-            await self._watch(await self._watch(None, 0), seconds)
-        except Exception:
-            await asyncio.sleep(seconds)
-
-    async def _watch(self, after: str | None, seconds: float) -> str | None:
-        try:
-            return str((await run(self._source.weights._native.watch(after, seconds)))["id"])
-        except DeadlineError:
-            return None
-
-    async def _stage(self, version: str) -> None:
-        """Each rank's fetch ends by itself once it makes no progress."""
-        began = time.monotonic()
-        while True:
-            ranks = await self._engine.stage(version)
-            if all(it["is_staged"] for it in ranks):
-                return
-            if unfit := [it["failure"] or "" for it in ranks if it["is_unfit"]]:
-                raise UnfitError(min(unfit))
-            if failures := [it["failure"] for it in ranks if it["failure"]]:
-                raise RuntimeError(f"version {version} is not staged: {min(failures)}")
-            await asyncio.sleep(min(_POLL_SECONDS_MIN + (time.monotonic() - began) / 20, _POLL_SECONDS_MAX))

@@ -9,10 +9,10 @@ from typing import Any
 
 from ..._engines.releases import Engine
 from ...errors import ConfigurationError
+from .fetch import Progress
 from .follower import Follower
 from .sglang_rank import ASLEEP, HANDLER, Rank
-from .source import Source, logger
-from .stage import Progress
+from .source import Source, logger, server_name
 
 SGLANG = Engine("SGLang", "sglang", (1, 0, 1), (1, 0, 1), why_not_older="take no weight updates from a plug-in")
 
@@ -99,7 +99,7 @@ def _follow_while_serving(source: Source, manager: Any) -> None:
         if version is not None:
             await manager.update_weight_version(UpdateWeightVersionReqInput(new_version=version))
         follower = Follower(source, engine, version)
-        await follower.start(get_serving().port)
+        await follower.start(server_name(get_serving().port))
         try:
             async with serve(app):
                 yield

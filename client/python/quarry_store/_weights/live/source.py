@@ -1,8 +1,10 @@
 """The model that a server follows, and the choice of the version with which all its ranks start."""
 
+import atexit
 import logging
 import re
 import signal
+import socket
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -10,11 +12,11 @@ from contextlib import contextmanager
 from functools import cached_property
 from typing import Any
 
-from ..._cluster.client import connect
+from ..._cluster.client import Client, connect
 from ..._core.settings import Options
 from ..._kv.identity.digest import show_log
 from ...errors import ConfigurationError, DeadlineError, LostError, VersionNotFoundError
-from ..handle import HeldVersion, Weights
+from ..handle import HeldVersion, Reporter, Weights
 from .fit import UnfitError, refusal
 
 START_SECONDS = 1800.0
@@ -23,9 +25,15 @@ START_SECONDS = 1800.0
 _TIMEOUT_SECONDS = 60.0
 # The ranks meet this often while they wait, because their collective calls have timeouts too.
 _MEETING_SECONDS = 5.0
-_URL = re.compile(r"(?i:quarry)://(?P<namespace>[^/?]+)/(?P<model>[^?]+)")
+_URL = re.compile(r"(?i:quarry)://(?P<namespace>[^/?]+)/(?P<model>[^?@]+)(@(?P<selector>[^?@]+))?")
+_NAME_BYTES_MAX = 100
 
 logger = logging.getLogger("quarry_store.keys.weights")
+
+
+def server_name(suffix: object) -> str:
+    """The name in a model's list of servers. The suffix tells the servers of one host apart."""
+    return f"{socket.gethostname()}:{suffix}".encode()[-_NAME_BYTES_MAX:].decode(errors="ignore")
 
 
 @contextmanager
@@ -43,22 +51,57 @@ def _interruptible() -> Iterator[None]:
 
 
 class Source:
-    """`url` names the model. `cluster` and `credentials` default to the environment's."""
+    """`url` names the model, and may add a tag or a version. The other arguments default to the environment's."""
 
     def __init__(self, url: object, cluster: str | None = None, credentials: str | None = None) -> None:
         names = _URL.fullmatch(url.strip()) if isinstance(url, str) else None
         if names is None:
-            raise ConfigurationError(f"expected Quarry's weights as quarry://NAMESPACE/MODEL, found {url!r}")
+            raise ConfigurationError(
+                f"expected Quarry's weights as quarry://NAMESPACE/MODEL, or with @TAG or @VERSION, found {url!r}"
+            )
         self.url = names[0]
-        self._names = names["namespace"], names["model"]
-        self._cluster = cluster
+        self.model = f"quarry://{names['namespace']}/{names['model']}"
+        self.selector: str | None = names["selector"]
+        """The tag or the version. Without one, the server follows the current version."""
+        self._names = names["namespace"], self.url[names.start("model") :]
+        self.access = cluster, credentials
+        self._client: Client | None = None
         self._options = Options(timeout=_TIMEOUT_SECONDS, credentials=credentials)
         show_log()
 
     @cached_property
     def weights(self) -> Weights:
         """Connects at its first use."""
-        return connect(self._cluster, **self._options).weights(*self._names)
+        self._client = connect(self.access[0], **self._options)
+        return self._client.weights(*self._names)
+
+    def report(self, name: str) -> Reporter:
+        """Enters the server in the model's list, until `close` or the orderly end of the process."""
+        atexit.register(self.close)
+        return self.weights.report(name)
+
+    def close(self) -> None:
+        """Waits up to a second for the cluster to take the server off the list, which would else show it as silent."""
+        atexit.unregister(self.close)
+        if self._client is not None:
+            self._client.close()
+
+    @property
+    def is_pinned(self) -> bool:
+        """Whether the URL names a version. With a selector, this connects."""
+        return self.selector is not None and self.weights.is_pinned
+
+    def pinned_to(self, version: str) -> "Source":
+        return Source(f"{self.model}@{version}", *self.access)
+
+    def absence(self) -> str:
+        """Why a server that waits for its first version has none, and the remedy."""
+        if self.selector is None:
+            return f"{self.url} has no version: publish or import one"
+        if self.is_pinned:
+            return f"{self.model} has no version {self.selector}: publish it, or name a kept one"
+        command = f"quarry weights tag {self.model} VERSION {self.selector}"
+        return f"{self.model} has no tag {self.selector!r}: set it with `{command}`"
 
     def load_current(self, group: Any, timeout: float, load: Callable[[HeldVersion], None]) -> None:
         """Loads the same version on all ranks of a process group. If that is lost, it waits for the next one."""
@@ -108,9 +151,10 @@ class Source:
         try:
             return str(self.weights._native.watch(lost, seconds).wait()["id"])
         except DeadlineError as error:
+            remedy = "name another" if self.selector else "publish or import one"
+            cause = f"{self.url} has lost its version {lost}: {remedy}" if lost else self.absence()
             if time.monotonic() >= deadline:
-                found = f"has lost its version {lost}" if lost else "has no version"
-                raise DeadlineError(f"{self.url} {found}: publish or import one") from error
-            logger.info("Quarry waits for a version of %s, and the server starts once it has one.", self.url)
+                raise DeadlineError(cause) from error
+            logger.info("Quarry waits for a version, and the server starts once it has one. %s", cause)
             logger.debug("Quarry: %s", error)
             return None

@@ -2,15 +2,14 @@
 
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
-from concurrent.futures import Future
 from types import SimpleNamespace
-from typing import Any, TypeAlias, TypedDict
+from typing import Any, TypeAlias
 
-from ..._core.background import in_background
 from ..._core.device import on_host
 from ..handle import HeldVersion
 from ..slices import Slice, TensorInfo
-from .fit import UnfitError, check_fit
+from .fetch import Fetch, Progress
+from .fit import ADAPTER_CONFIG, UnfitError, check_fit
 from .source import Source, logger
 from .tied_head import is_tied, without_head
 
@@ -21,15 +20,6 @@ Needs: TypeAlias = Callable[[dict[str, TensorInfo]], dict[str, Sequence[Box]]]
 
 # A stream keeps about this much in memory, or one larger tensor.
 _STREAM_BYTES = 1 << 30
-
-
-class Progress(TypedDict):
-    """One rank's fetch of a version. It is a dictionary, because the engines send it between their processes."""
-
-    is_staged: bool
-    failure: str | None
-    is_unfit: bool
-    """Whether the failure would be the same at another try."""
 
 
 def whole(info: TensorInfo) -> Box:
@@ -62,7 +52,7 @@ class Stage:
 
     def __init__(self, source: Source, needs: Needs, *, reuses_memory: bool, device: Any = None) -> None:
         self._source, self._needs, self._reuses_memory, self._device = source, needs, reuses_memory, device
-        self._job: tuple[str, Future[None]] | None = None
+        self._background = Fetch(self._open_and_fetch)
         self._config = SimpleNamespace(tie_word_embeddings=False)
         self._share = 0, 1
         self.first: dict[str, TensorInfo] | None = None
@@ -79,33 +69,26 @@ class Stage:
 
     def admit(self, version: HeldVersion) -> dict[str, TensorInfo]:
         """Returns the tensors that the model loads of a version, or raises `UnfitError`."""
+        if ADAPTER_CONFIG in version._hold.file_names():
+            raise UnfitError(
+                "it is an adapter, but this server takes a whole model from there: publish the merged model, "
+                f"or give vLLM --lora-modules NAME={self._source.url}"
+            )
         if self.first is not None:
             check_fit(self._config, self.first, version.tensors)
         return without_head(version, *self._share) if self._config.tie_word_embeddings else version.tensors
 
     def advance(self, version: str) -> Progress:
-        """Starts to fetch a version, and never waits. After a failure, the next call starts again."""
-        if self._job is None or (self._job[0] != version and self._job[1].done()):
-            self._job = version, in_background(lambda: self._open_and_fetch(version))
-        if self._job[0] != version or not self._job[1].done():
-            return Progress(is_staged=False, failure=None, is_unfit=False)
-        if error := self._job[1].exception():
-            self._job = None
-            return Progress(is_staged=False, failure=str(error) or repr(error), is_unfit=isinstance(error, UnfitError))
-        return Progress(is_staged=True, failure=None, is_unfit=False)
+        return self._background.advance(version)
 
     def fill(self, version: HeldVersion) -> None:
         """Fetches a version on this thread, after any fetch that is still running."""
-        if self._job is not None:
-            self._job[1].exception()
-        self._job = None
+        self._background.discard()
         self._fetch(version)
 
     def take(self, version: str) -> None:
         """Checks that all slices of `version` are here, and verified. The caller then copies them."""
-        if self._job is None or self._job[0] != version or not self._job[1].done() or self._job[1].exception():
-            raise RuntimeError(f"version {version} is not staged")
-        self._job = None
+        self._background.take(version)
 
     def _open_and_fetch(self, version: str) -> None:
         with self._source.weights.open(version) as held:

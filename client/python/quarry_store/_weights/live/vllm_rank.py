@@ -5,6 +5,7 @@ from whole tensors, because its post-processing needs real values, and gets its 
 """
 
 import copy
+import os
 import textwrap
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -17,12 +18,13 @@ import torch
 from ..._core import device
 from ..._engines.releases import Engine
 from ...errors import ConfigurationError, QuarryError, VersionNotFoundError
-from ..handle import HeldVersion
+from ..handle import HeldVersion, Reporter
 from ..slices import Slice, TensorInfo
 from .coverage import Coverage
+from .fetch import Progress
 from .fit import UnfitError, check_scales
-from .source import logger
-from .stage import Box, Progress, Stage, stream, whole
+from .source import Source, logger, server_name
+from .stage import Box, Stage, stream, whole
 from .vllm_settings import Settings
 
 VLLM = Engine("vLLM", "vllm", (0, 36), (0, 36), why_not_older="cannot plan which slices of the weights a rank needs")
@@ -42,10 +44,12 @@ with VLLM.importing("vllm.v1.engine.core:EngineCore._reset_caches"):
     )
     from vllm.model_executor.model_loader.reload.layerwise import get_layerwise_info
     from vllm.model_executor.model_loader.reload.meta import materialize_meta_tensor
-    from vllm.v1.worker.worker_base import WorkerBase
+    from vllm.v1.worker.worker_base import WorkerBase, WorkerWrapperBase
 
 _Parts: TypeAlias = dict[str, list[tuple[Box, Any]]]
 """For each tensor that the plan covers: its slices, each with the model's memory for it."""
+
+_reporting: list[Source] = []
 
 
 class Rank:
@@ -53,11 +57,13 @@ class Rank:
 
     def __init__(self, config: Any, model_config: Any) -> None:
         self._settings = Settings.of(config.load_config)
-        _check(config, self._settings)
+        self._source = self._settings.source()
+        _check(config, follows=self._settings.follow and not self._source.is_pinned)
+        self._parallel = config.parallel_config
+        self._reporter: Reporter | None = None
         self._config = model_config
         self._location = model_config.model
         self._device = torch.device(config.load_config.device or config.device_config.device)
-        self._source = self._settings.source()
         self._stage = Stage(self._source, self._needs, reuses_memory=True, device=self._device)
         # vLLM's plan, and the tensors for which it holds.
         self._plan: Any = None
@@ -92,6 +98,11 @@ class Rank:
             group, timeout = get_world_group().cpu_group, self._settings.start_timeout
             self._source.load_current(group, timeout, lambda held: self._load(model, held.id, held))
         self._stage.first = self._first
+        if self.version is not None and _reports_for_server(self._parallel):
+            source = self._source if self._source.is_pinned else self._source.pinned_to(self.version)
+            self._reporter = source.report(server_name(f"pid-{os.getpid()}"))
+            _reporting.append(source)
+            self._reporter.set(self.version)
 
     def reload(self, model: Any) -> None:
         """Copies the staged version. If a user has asked for the reload, it fetches the loaded one again."""
@@ -101,7 +112,7 @@ class Rank:
         if self._applying is not None:
             self._load(model, self._applying, None)
             return
-        if self.version is None or self.successor():
+        if self.version is None or not self._is_kept():
             raise VersionNotFoundError(
                 f"cannot reload version {self.version}, which {self._source.url} no longer keeps: "
                 "restart the server, or pause one that follows before the call, which then loads the current version"
@@ -110,13 +121,9 @@ class Rank:
         self._load(model, self.version, None)
 
     def successor(self) -> str | None:
-        """The current version, if the model's own is no longer kept."""
-        try:
-            if self.version is not None:
-                self._source.weights.open(self.version).release()
-                return None
-        except VersionNotFoundError:
-            pass
+        """The version that the server follows, if the model's own is no longer kept."""
+        if self._is_kept():
+            return None
         with self._source.weights.wait(timeout=0) as held:
             return held.id
 
@@ -133,6 +140,15 @@ class Rank:
             worker.reload_weights()
         finally:
             self._applying = None
+
+    def _is_kept(self) -> bool:
+        if self.version is None:
+            return False
+        try:
+            self._source.weights.open(self.version).release()
+        except VersionNotFoundError:
+            return False
+        return True
 
     def _fetch(self, version: str) -> None:
         with self._source.weights.open(version) as held:
@@ -318,19 +334,31 @@ def _forget_packing_kernels(model: Any) -> None:
             method.moe_kernel = None
 
 
-def _check(config: Any, settings: Settings) -> None:
-    if settings.follow and "quarry" not in (envs.VLLM_PLUGINS or ()):
+def _has_plugin() -> bool:
+    return "quarry" in (envs.VLLM_PLUGINS or ())
+
+
+def _reports_for_server(parallel: Any) -> bool:
+    """Without the plug-in in the front end, the server's first worker enters it in the model's list."""
+    is_first_engine = not (
+        parallel.data_parallel_rank_local if parallel.local_engines_only else parallel.data_parallel_index
+    )
+    return not _has_plugin() and is_first_engine and get_world_group().rank_in_group % parallel.world_size == 0
+
+
+def _check(config: Any, *, follows: bool) -> None:
+    if follows and not _has_plugin():
         raise ConfigurationError(
             "vLLM starts the plug-in that follows new weights only if VLLM_PLUGINS lists quarry: set that variable, "
             'or add "follow": false to --model-loader-extra-config'
         )
     parallel, remedy = config.parallel_config, 'or add "follow": false to --model-loader-extra-config'
-    if settings.follow and parallel.enable_eplb:
+    if follows and parallel.enable_eplb:
         raise ConfigurationError(
             f"an update would write to the places from which EPLB has moved the experts: remove --enable-eplb, {remedy}"
         )
     has_other_servers = parallel.data_parallel_external_lb or parallel.data_parallel_hybrid_lb
-    if settings.follow and has_other_servers and parallel.data_parallel_size > 1 and config.model_config.is_moe:
+    if follows and has_other_servers and parallel.data_parallel_size > 1 and config.model_config.is_moe:
         raise ConfigurationError(
             "data-parallel servers that share experts would switch separately, and mix versions: "
             f"put all their engines behind one server, without an external or hybrid load balancer, {remedy}"
@@ -346,6 +374,14 @@ def _rank_of(worker: Any) -> Rank:
     return rank
 
 
+def _shut_down(wrapper: Any, original: Callable[[Any], None] = WorkerWrapperBase.shutdown) -> None:
+    """A forked worker runs no handlers at its exit."""
+    while _reporting:
+        _reporting.pop().close()
+    original(wrapper)
+
+
+WorkerWrapperBase.shutdown = _shut_down
 # The front end calls these by their names. Only a worker that loads from Quarry imports this file.
 WorkerBase.quarry_version = lambda worker: _rank_of(worker).version
 WorkerBase.quarry_stage = lambda worker, version: _rank_of(worker).stage(version)
