@@ -112,8 +112,13 @@ async fn health_and_metrics_show_bad_servers_and_a_lost_version_until_a_copy_res
     let problems = cluster.raft_admin(&["health"]).await.json()["problems"].to_string();
     assert!(problems.contains(&format!("{second} of the model quarry://models/policy is lost")), "{problems}");
 
-    weights.copy(&release.open_followed().await.unwrap(), Rewind::Refuse).await.unwrap();
+    // The trainer goes on, and a copy by another client restores only the tagged version.
+    let third = publish(&weights, 3).await;
+    let operator = cluster.patient_client().await.weights("models", "policy").await.unwrap();
+    operator.copy(&release.open_followed().await.unwrap(), Rewind::Refuse).await.unwrap();
     wait_for_lost([0.0, 0.0]).await;
+    assert_eq!(weights.versions().await.unwrap().pop().unwrap().id, third);
+    publish(&weights, 4).await;
     assert_eq!(weights.tags().await.unwrap()["prod"].id, second);
     let mut targets = [(slice(), [0; 64])];
     weights.open(second).await.unwrap().read_into(&mut targets).await.unwrap();

@@ -61,7 +61,9 @@ pub enum WeightsError {
         tags: Vec<String>,
     },
     /// Some values of the version have no copy left.
-    #[error("version {version} is lost, because some of its values have no copy left: publish it again")]
+    #[error(
+        "version {version} is lost, because some of its values have no copy left: publish it again, or copy it back"
+    )]
     Lost {
         /// The version.
         version: VersionId,

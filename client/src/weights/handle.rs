@@ -110,7 +110,9 @@ impl Weights {
     /// # Errors
     /// [`WeightsError::NotFound`], [`WeightsError::UnknownName`]; [`WeightsError::Invalid`] if several have the step.
     pub async fn find(&self, name: &VersionName) -> Result<VersionInfo, WeightsError> {
-        self.model.read().await?.head.find(name).map_err(|error| self.model.refused(error))
+        let head = self.model.read().await?.head;
+        head.current().ok_or_else(|| self.model.not_found(None))?;
+        head.find(name).map_err(|error| self.model.refused(error))
     }
 
     /// Holds the version that the handle follows, without a wait for one.
@@ -262,6 +264,8 @@ impl Weights {
             servers.retain(|server| server.follows == model.follows);
             let names = || servers.iter().map(|server| server.name.clone());
             known.extend(names());
+            let silent = ServerInfo::list(reports.silent).into_iter().filter(|server| server.follows == model.follows);
+            known.extend(silent.map(|server| server.name));
             let tally = Tally::new(&head, version, count, &servers, &known);
             if tally.is_reached() {
                 *model.known_servers.lock() = names().collect();

@@ -152,6 +152,7 @@ impl Weights {
     #[boxed]
     pub async fn activate(&self, id: VersionId) -> Result<(), WeightsError> {
         let model = &self.model;
+        model.check_changeable()?;
         let version = model.read().await?.head.version(id).ok_or_else(|| model.not_found(Some(id)))?;
         self.check_whole(&version).await?;
         let trainer = model.trainer();

@@ -7,7 +7,7 @@ use crate::{
     types::{Listed, PutItem},
 };
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use quarry_head::{Attempt, Rewind, VersionId, VersionInfo, VersionName};
+use quarry_head::{Attempt, Head, Rewind, VersionId, VersionInfo, VersionName};
 use quarry_wire::key::Key;
 use std::collections::BTreeMap;
 
@@ -51,7 +51,10 @@ impl Weights {
     }
 
     /// Makes a version of another model the current one of this model, with its ID and its files. Like a publish, it
-    /// fences the trainer. If this model keeps that version whole, the call only activates it.
+    /// fences the trainer.
+    ///
+    /// If this model keeps that version, the call only activates it, and fences no trainer. It first restores one that is lost.
+    /// It then also succeeds if the step is behind, and the current version stays.
     ///
     /// # Errors
     /// As for [`begin`](Self::begin) and [`commit`](Self::commit), and [`NamespaceError::UpgradeUnfinished`].
@@ -60,16 +63,29 @@ impl Weights {
         let (model, id) = (&self.model, source.info().id);
         model.check_changeable()?;
         model.require_write_formats().await?;
-        let trainer = model.trainer();
-        if let Some(kept) = model.read().await?.head.version(id)
-            && model.is_whole(&kept).await?
-        {
-            // A repeated script must not move the servers back either.
-            model.change(&|head| head.begin(trainer, id, rewind).and_then(|_| head.activate(trainer, id))).await?;
-            return Ok(kept);
-        }
-        if !source.model.is_whole(source.info()).await? {
+        let kept = model.read().await?.head.version(id);
+        let is_restored = match &kept {
+            Some(kept) => !model.is_whole(kept).await?,
+            None => false,
+        };
+        if (kept.is_none() || is_restored) && !source.model.is_whole(source.info()).await? {
             return Err(WeightsError::Lost { version: id });
+        }
+        if let Some(kept) = kept {
+            if is_restored {
+                // A key has only one content, so its version needs no attempt to get it back.
+                if let Err(error) = model.copy_values(source, kept.attempt()).await {
+                    return Err(model.advise(error, &source.layout).await);
+                }
+                self.check_whole(&kept).await?;
+            }
+            // A repeated script must not move the servers back either.
+            let trainer = model.trainer();
+            let activate = |head: &Head| head.begin(trainer, id, rewind).and_then(|_| head.activate(trainer, id));
+            return match model.change(&activate).await {
+                Err(WeightsError::StepBehind { .. }) if is_restored => Ok(kept),
+                changed => changed.map(|_| kept),
+            };
         }
 
         let begun = self.begin(id.step, rewind).await?;

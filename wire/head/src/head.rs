@@ -220,7 +220,8 @@ impl Head {
         Ok(head)
     }
 
-    /// Makes the running attempt the current version. It replaces a lost one with the same ID, and gets its tags.
+    /// Makes the running attempt the current version. It replaces one with the same ID, as an earlier copy may have left,
+    /// and gets its tags.
     ///
     /// # Errors
     /// [`HeadError::Fenced`], [`HeadError::Superseded`].

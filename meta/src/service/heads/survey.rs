@@ -17,9 +17,8 @@ use tokio::{
 };
 
 const PAUSE_MIN: Duration = Duration::from_secs(2);
-const PAUSE_MAX: Duration = Duration::from_mins(1);
-/// The pause after a survey is this many times as long as the survey, so that many models cost no more than few.
-const PAUSE_FACTOR: u32 = 50;
+/// The pause after a survey grows by this for each value that it has counted, so many models take no larger share of a core.
+const PAUSE_PER_VALUE: Duration = Duration::from_micros(20);
 /// These bound a status reply and the number of series.
 const MODELS_MAX: usize = 256;
 const NAMES_MAX: usize = 4;
@@ -31,8 +30,13 @@ pub(crate) struct Survey {
     models: Mutex<Vec<v1::ModelStatus>>,
 }
 
-/// The revisions of the versions of which a survey has missed a value.
-type Incomplete = BTreeSet<u64>;
+/// What one survey leaves for the next.
+#[derive(Default)]
+struct Round {
+    /// The revisions of the versions of which it has missed a value.
+    incomplete: BTreeSet<u64>,
+    counted: usize,
+}
 
 impl Survey {
     pub(crate) fn new(groups: Arc<Groups>, readers: Arc<ReaderTable>) -> Self {
@@ -46,17 +50,16 @@ impl Survey {
 
     /// Surveys until it is dropped.
     pub(crate) async fn run(self: Arc<Self>) {
-        let mut incomplete = Incomplete::new();
+        let mut round = Round::default();
         loop {
-            let began = Instant::now();
-            let before = std::mem::take(&mut incomplete);
-            let models = self.survey(&before, &mut incomplete).await;
+            let before = std::mem::take(&mut round);
+            let models = self.survey(&before, &mut round).await;
             *self.models.lock() = models.unwrap_or_default();
-            sleep((began.elapsed() * PAUSE_FACTOR).clamp(PAUSE_MIN, PAUSE_MAX)).await;
+            sleep(PAUSE_MIN + PAUSE_PER_VALUE * u32::try_from(round.counted).unwrap_or(u32::MAX)).await;
         }
     }
 
-    async fn survey(&self, before: &Incomplete, incomplete: &mut Incomplete) -> Option<Vec<v1::ModelStatus>> {
+    async fn survey(&self, before: &Round, round: &mut Round) -> Option<Vec<v1::ModelStatus>> {
         self.groups.directory.leads().ok()?;
         let names = self.groups.directory.read(|directory| {
             let namespaces = directory.namespaces();
@@ -72,12 +75,17 @@ impl Survey {
             let is_needed = |it: &&VersionInfo| head.current() == Some(**it) || head.tags().any(|(_, id)| id == it.id);
             let mut lost = Vec::new();
             for version in head.versions().iter().filter(is_needed) {
-                if self.count_values(id, &keys, version.attempt()) < version.values {
-                    incomplete.insert(version.revision);
-                    lost.extend(before.get(&version.revision).and(Some(version.id)));
+                let count = self.count_values(id, &keys, version.attempt());
+                round.counted += count;
+                if count < version.values {
+                    round.incomplete.insert(version.revision);
+                    lost.extend(before.incomplete.get(&version.revision).and(Some(version.id)));
                 }
             }
             let reports = self.readers.with(&self.groups, |it| it.review(Instant::now(), id, &model, &head)).ok()?;
+            if head.current().is_none() && reports.readers.is_empty() {
+                continue;
+            }
             models.push(v1::ModelStatus {
                 namespace,
                 model,
@@ -115,8 +123,10 @@ fn servers(v1::ListReadersReply { mut readers, silent, .. }: v1::ListReadersRepl
     let (lagging, serving): (Vec<_>, Vec<_>) = others.into_iter().partition(|it| it.lags);
     let count = |servers: &[v1::HeadReader]| u32::try_from(servers.len()).unwrap_or(u32::MAX);
     let group = |servers: &[v1::HeadReader]| {
-        let names = servers.iter().take(NAMES_MAX).map(|it| it.server.clone()).collect();
-        let error = servers.iter().map(|it| &it.error).find(|it| !it.is_empty()).cloned().unwrap_or_default();
+        let mut sorted = Vec::from_iter(servers);
+        sorted.sort_by_key(|it| it.error.is_empty());
+        let names = sorted.iter().take(NAMES_MAX).map(|it| it.server.clone()).collect();
+        let error = sorted.first().map(|it| it.error.clone()).unwrap_or_default();
         Some(v1::ServerGroup { count: count(servers), names, error }).filter(|it| it.count > 0)
     };
     let (lagging, refusing, silent) = (group(&lagging), group(&refusing), group(&silent));

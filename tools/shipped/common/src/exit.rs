@@ -191,7 +191,9 @@ pub fn usage(error: &clap::Error, program: &str) -> ExitCode {
     }
     let message = error.to_string();
     let mut failure = Failure::usage(message.trim_start_matches("error: ").trim_end());
-    if error.kind() == ErrorKind::MissingRequiredArgument && message.contains("--cluster") {
+    // The line of usage names that option too.
+    let missing = message.split("Usage:").next().unwrap_or_default();
+    if error.kind() == ErrorKind::MissingRequiredArgument && missing.contains("--cluster") {
         failure = failure.hint(CLUSTER_HINT);
     }
     if wants_json(std::env::args_os()) {

@@ -40,7 +40,7 @@ fn describe(model: &v1::ModelStatus, group: Option<&v1::ServerGroup>, condition:
     let v1::ServerGroup { count, names, error } = group?;
     let more = if *count as usize > names.len() { " and more" } else { "" };
     let names = names.iter().map(|name| format!("{name:?}")).collect::<Vec<_>>().join(", ");
-    let error = if error.is_empty() { String::new() } else { format!(", with the error {error:?}") };
+    let error = if error.is_empty() { String::new() } else { format!("; the first reports {error:?}") };
     Some(format!("{} has {} {condition}: {names}{more}{error}", url(model), plural(*count, "server")))
 }
 

@@ -2,7 +2,7 @@
 
 use super::{
     export::export,
-    fit::check_fit,
+    fit::{check_fit, check_kind},
     import::{Outcome, Receipt, Request, import},
     ls::{ls, version_json},
 };
@@ -96,8 +96,18 @@ async fn execute(client: &Client, url: &ModelUrl, command: &WeightsCommand) -> R
             if !force {
                 check_successor(&weights, &held).await?;
             }
-            let version = weights.copy(&held, rewind_of(rewind)).await?;
-            Ok((version_json(&version), format!("copied {}, {}", version.id, machine::size(version.bytes))))
+            let version = weights.copy(&held, rewind_of(rewind)).await.map_err(|error| match error {
+                WeightsError::StepBehind { .. } => Failure::from(error).hint("pass --rewind"),
+                WeightsError::Fenced { .. } => {
+                    Failure::from(error).hint("another copy or a trainer has begun meanwhile")
+                }
+                error => error.into(),
+            })?;
+            let text = match weights.versions().await?.pop().filter(|current| current.id != version.id) {
+                Some(current) => format!("restored {}; the current version is {}", version.id, current.id),
+                None => format!("copied {}, {}", version.id, machine::size(version.bytes)),
+            };
+            Ok((version_json(&version), text))
         }
         WeightsCommand::Activate { version, .. } => {
             let weights = url.open_whole(client).await?;
@@ -142,7 +152,10 @@ fn describe_import(outcome: &Outcome) -> (Value, String) {
 /// Refuses a version that the servers of the model's current one could not take.
 async fn check_successor(weights: &Weights, next: &HeldVersion) -> Result<(), Failure> {
     match weights.open_followed().await {
-        Ok(current) => check_fit(current.tensors(), next.tensors()),
+        // A version that the model keeps has been its current one.
+        Ok(_) if weights.versions().await?.iter().any(|kept| kept.id == next.info().id) => Ok(()),
+        Ok(current) => check_kind(current.is_adapter(), next.is_adapter())
+            .and_then(|()| check_fit(current.tensors(), next.tensors())),
         Err(WeightsError::NotFound { .. } | WeightsError::Lost { .. }) => Ok(()),
         Err(error) => Err(error.into()),
     }

@@ -4,6 +4,16 @@ use quarry_client::weights::Tensor;
 use quarry_tools_common::exit::{Code, Failure};
 use std::collections::BTreeMap;
 
+/// Refuses an adapter in the place of a model, and the reverse.
+pub(super) fn check_kind(is_current_adapter: bool, is_adapter: bool) -> Result<(), Failure> {
+    if is_current_adapter == is_adapter {
+        return Ok(());
+    }
+    let [old, new] = [is_current_adapter, is_adapter].map(|it| if it { "an adapter" } else { "a whole model" });
+    let why = format!("the new version is {new}, but the current one is {old}");
+    Err(Failure::new(Code::Conflict, why).hint("give an adapter and its base model different names"))
+}
+
 /// Refuses tensors that the servers of the current version could not take.
 pub(super) fn check_fit(current: &[Tensor], offered: &[Tensor]) -> Result<(), Failure> {
     let (current, offered) = (by_name(current), by_name(offered));

@@ -101,6 +101,7 @@ impl Listing {
             ServerState::Lagging => "lagging",
             ServerState::Refusing => "refusing",
             ServerState::Silent => "silent",
+            _ if server.version.is_none() => "starting",
             _ => "serving",
         };
         let (version, follows) =

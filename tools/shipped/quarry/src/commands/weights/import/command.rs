@@ -2,7 +2,7 @@
 
 use super::{
     super::{
-        fit::check_fit,
+        fit::{check_fit, check_kind},
         pieces::{self, GROUP_BYTES},
     },
     finite::has_diverged,
@@ -105,16 +105,18 @@ impl Import<'_> {
         };
         let imported = receipt.filter(is_same).map(|receipt| receipt.version);
         let decision = guard::decide(self.request, current, imported)?;
-        if let (Decision::Publish { .. }, Some(tensors)) = (&decision, tensors) {
+        if let (Decision::Publish { .. }, Some((is_adapter, tensors))) = (&decision, tensors) {
+            check_kind(is_adapter, self.request.is_adapter)?;
             check_fit(&tensors, self.layout.tensors())?;
         }
         Ok(decision)
     }
 
-    async fn tensors_of(&self, version: &VersionInfo) -> Result<Vec<Tensor>, WeightsError> {
+    /// Whether the version is an adapter, and its tensors.
+    async fn tensors_of(&self, version: &VersionInfo) -> Result<(bool, Vec<Tensor>), WeightsError> {
         let held = self.weights.open(version.id).await?;
         self.weights.check_whole(version).await?;
-        Ok(held.tensors().to_vec())
+        Ok((held.is_adapter(), held.tensors().to_vec()))
     }
 
     async fn publish(&self, step: u64) -> Result<VersionInfo, Failure> {

@@ -61,7 +61,7 @@ pub(super) fn choose(names: &BTreeSet<String>, configured: Option<&str>) -> Resu
     let shards = Vec::from_iter(shards.into_iter().filter(|(_, shard)| shard.stem == "model"));
     let Some(&(first, Shard { count, .. })) = shards.first() else {
         return Err(Failure::usage(format!("the folder has neither {SINGLE} nor {INDEX}"))
-            .hint("name the model's own folder, or its .safetensors file or index if that has another name"));
+            .hint("name the model's own folder or one step of a run, or its .safetensors file or index if that has another name"));
     };
     if let Some((other, _)) = shards.iter().find(|(_, shard)| shard.count != count || shard.number > count) {
         return Err(Failure::usage(format!("{first} and {other} are not shards of one save"))
