@@ -79,14 +79,16 @@ SETUPS = {
 
 def _saved(model: Any) -> tuple[Tensors, dict[str, Any]]:
     """The active adapter. Each rank saves it for itself."""
+    name = "second" if "second" in model.peft_config else "default"
     with TemporaryDirectory() as root:
         with patch.object(transformers.PreTrainedModel, "should_save_on_this_rank", return_value=True):
             model.save_pretrained(root)
-        folder = Path(root, "second") if "second" in model.peft_config else Path(root)
-        tensors = {name: it.clone() for name, it in load_file(folder / "adapter_model.safetensors").items()}
+        folder = Path(root, name.removeprefix("default"))
+        tensors = {key: it.clone() for key, it in load_file(folder / "adapter_model.safetensors").items()}
         config = json.loads((folder / "adapter_config.json").read_text())
     # PEFT writes a set in any order.
-    return tensors, config | {key: sorted(config[key]) for key in ["target_modules"] if config.get(key)}
+    sets = [key for key, it in vars(model.peft_config[name]).items() if isinstance(it, set)]
+    return tensors, config | {key: sorted(config[key]) for key in sets}
 
 
 def check(policy: Weights, family: str, name: str) -> None:
@@ -111,7 +113,7 @@ def check(policy: Weights, family: str, name: str) -> None:
     if setup.parallel:
         # That model was loaded from a temporary folder.
         files["adapter_config.json"]["base_model_name_or_path"] = None
-    assert files == {"adapter_config.json": config}
+    assert files == {"adapter_config.json": config}, (files, config)
 
     with policy.wait() as version:
         if setup.read_refusal:

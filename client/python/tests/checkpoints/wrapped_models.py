@@ -235,7 +235,12 @@ def check(policy: Weights, family: str, name: str) -> None:
     setup = SETUPS[name]
     model = (setup.adapt or _same)(build(family))
     plain = copy.deepcopy(model).merge_and_unload() if setup.adapt else copy.deepcopy(model)
-    expected, files = saved(plain), saved_files(plain)
+    expected = saved(plain)
+    if setup.parallel:
+        # That model is loaded, which gives each part of its configuration a type.
+        with folder_of(plain) as folder:
+            plain = auto_class(family).from_pretrained(folder)
+    files = saved_files(plain)
     model = setup.place(distributed(model, family, setup) if setup.parallel else model)
     if refusal := "is tied to" if (family, name) == ("tied", "LoRA of embeddings in FSDP2") else setup.refusal:
         with pytest.raises(InvalidArgumentError, match=refusal):
@@ -245,7 +250,7 @@ def check(policy: Weights, family: str, name: str) -> None:
     before = [it.clone() for it in own_elements(model)]
     policy.publish(model, step=0)
     torch.testing.assert_close(published(policy), expected, **({} if setup.adapt else {"rtol": 0, "atol": 0}))
-    assert published_files(policy) == files
+    assert published_files(policy) == files, (published_files(policy), files)
     torch.testing.assert_close(own_elements(model), before, rtol=0, atol=0)
 
     with policy.wait() as version:
@@ -283,5 +288,5 @@ def check_cast(policy: Weights, family: str, dtype: torch.dtype) -> None:
     config = model.config.to_dict()
     policy.publish(fsdp2(model), step=0, dtype=dtype)
     torch.testing.assert_close(published(policy), expected, rtol=0, atol=0)
-    assert published_files(policy) == files
+    assert published_files(policy) == files, (published_files(policy), files)
     assert model.config.to_dict() == config
