@@ -287,9 +287,9 @@ def test_an_adapter_is_refused_as_a_whole_model(cluster: LocalCluster, models: s
     (tmp_path / "adapter_config.json").write_text('{"peft_type": "LORA"}')
     command = ["quarry", "weights", "import", "--adapter", str(tmp_path), url]
     subprocess.run(command, env=os.environ | {"QUARRY_CLUSTER": str(cluster.file)}, check=True, timeout=60)
-    with pytest.raises(quarry_store.ConfigurationError, match=f"it is an adapter, .* --lora-modules NAME={url}"):
-        with serving(cluster, models):
-            pass
+    remedy = f"it is an adapter, .* --lora-modules NAME={url}"
+    with pytest.raises(quarry_store.ConfigurationError, match=remedy), serving(cluster, models):
+        pass
 
 
 def test_a_tied_model_takes_a_head_only_as_a_copy_of_its_embedding(client: quarry_store.Client, models: str) -> None:

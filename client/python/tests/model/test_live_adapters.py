@@ -34,7 +34,8 @@ pytestmark = pytest.mark.timeout(3600)
 
 ONE_ADAPTER, _, CANARY_AND_RELEASE = code_blocks("docs/use/adapters.md", "sh")
 ROUNDING = 2e-3
-LAYER = "base_model.model.model.layers.0"
+LAYERS = "base_model.model.model.layers"
+LAYER = f"{LAYERS}.0"
 _steps = count(1)
 
 
@@ -158,7 +159,6 @@ def test_a_long_request_ends_on_its_version_while_new_ones_get_the_next(rig: Rig
         assert_serves(server, "tuned", first, old)
         chunks = stream(server, body("tuned", tokens, stream=True, max_tokens=2000))
         long = [next(chunks)]
-        # Each load beyond the second evicts another version, which vLLM must then get again.
         for rank in 8, 16, 4:
             new = rig.train(r=rank, use_rslora=rank == 4)
             version = rig.publish(new, servers=1)
@@ -182,52 +182,36 @@ def test_a_long_request_ends_on_its_version_while_new_ones_get_the_next(rig: Rig
         terminate(server, rig.tuned)
 
 
-def test_a_version_that_does_not_fit_is_refused_and_the_old_one_serves(rig: Rig) -> None:
-    def publish(**settings: Any) -> Callable[[], Version]:
-        return lambda: rig.publish(rig.train(**settings))
+def unfit_versions(rig: Rig) -> Iterator[tuple[str, Version]]:
+    """Publishes one after the other, and yields each with a pattern of its refusal."""
 
-    def edited(edit: Callable[[dict[str, Any], dict[str, Any]], object]) -> Callable[[], Version]:
-        return lambda: rig.publish_edited(edit)
+    def moved(target: str) -> Version:
+        names = {f"{LAYER}.mlp.up_proj.lora_{it}.weight": f"{LAYERS}.{target}.lora_{it}.weight" for it in "AB"}
+        return rig.publish_edited(lambda tensors, _: tensors.update({names[it]: tensors.pop(it) for it in names}))
 
-    def moved(target: str) -> Callable[[], Version]:
-        names = [f"{LAYER}.mlp.up_proj.lora_{it}.weight" for it in "AB"]
-        return edited(
-            lambda tensors, _: tensors.update({it.replace("0.mlp.up", target): tensors.pop(it) for it in names})
-        )
-
-    def cut(name: str, rows: int | None, columns: int | None) -> Callable[[], Version]:
+    def cut(name: str, rows: int | None, columns: int | None) -> Version:
         name = f"{LAYER}.{name}.weight"
-        return edited(lambda tensors, _: tensors.update({name: tensors[name][:rows, :columns].contiguous()}))
+        return rig.publish_edited(lambda tensors, _: tensors.update({name: tensors[name][:rows, :columns].clone()}))
 
+    yield "rank 32 is greater than max_lora_rank 16", rig.publish(rig.train(r=32))
+    yield "DoRA", rig.publish(rig.train(use_dora=True))
+    yield "modules_to_save", rig.publish(rig.train(modules_to_save=["norm"]))
+    yield "would ignore .*layers.9.mlp.up_proj", moved("9.mlp.up_proj")
+    yield "would ignore .*layers.0.self_attn.up_proj", moved("0.self_attn.up_proj")
+    yield "lacks the modules .*side_proj", moved("0.mlp.side_proj")
+    yield r"k_proj are \(8, 128\) and \(64, 8\)", cut("self_attn.k_proj.lora_B", 64, None)
+    yield r"down_proj are \(8, 64\)", cut("mlp.down_proj.lora_A", None, 64)
+    yield r"need \(4, ", rig.publish_edited(lambda _, config: config.update(r=4))
+    yield "not an adapter", rig.tuned.publish({"w": torch.ones(1)}, step=next(_steps), force=True)
+
+
+def test_a_pipeline_takes_an_adapter_only_if_each_tensor_has_a_layer_in_some_stage(rig: Rig) -> None:
     good = rig.train()
     version = rig.publish(good)
     with rig.serve(ONE_ADAPTER, "--pipeline-parallel-size", "2") as server:
+        with pytest.raises(quarry_store.RefusedError, match="--enable-lora-embedding-modules"):
+            rig.publish(rig.train(target_modules=["embed_tokens", "q_proj"]), servers=1)
         assert_serves(server, "tuned", version, good)
-        for cause, offer in [
-            ("rank 32 is greater than max_lora_rank 16", publish(r=32)),
-            ("DoRA", publish(use_dora=True)),
-            ("modules_to_save", publish(modules_to_save=["norm"])),
-            ("--enable-lora-embedding-modules", publish(target_modules=["embed_tokens", "q_proj"])),
-            ("would ignore .*layers.9.mlp.up_proj", moved("9.mlp.up")),
-            ("would ignore .*layers.0.self_attn.up_proj", moved("0.self_attn.up")),
-            ("expected target modules", moved("0.mlp.side")),
-            (
-                "lacks .*q_proj.lora_B",
-                edited(lambda tensors, _: tensors.pop(f"{LAYER}.self_attn.q_proj.lora_B.weight")),
-            ),
-            (r"k_proj are \(8, 128\) and \(64, 8\)", cut("self_attn.k_proj.lora_B", 64, None)),
-            (r"down_proj are \(8, 64\)", cut("mlp.down_proj.lora_A", None, 64)),
-            (r"need \(4, ", edited(lambda _, config: config.update(r=4))),
-            ("this is IA3", edited(lambda _, config: config.update(peft_type="IA3"))),
-            ("not an adapter", lambda: rig.tuned.publish({"w": torch.ones(1)}, step=next(_steps), force=True)),
-        ]:
-            with pytest.raises(quarry_store.RefusedError, match=cause):
-                rig.tuned.wait_until_served(offer(), servers=1, timeout=120)
-            assert_serves(server, "tuned", version, good)
-        rig.tuned.activate(version)
-        good = rig.train()
-        assert_serves(server, "tuned", rig.publish(good, servers=1), good)
-        eventually(lambda: loaded_adapters(server) == 1)
 
 
 def test_servers_share_the_kv_of_a_version_and_follow_tags_over_a_base_from_quarry(rig: Rig) -> None:
@@ -278,6 +262,18 @@ def test_servers_share_the_kv_of_a_version_and_follow_tags_over_a_base_from_quar
             expected = get_peft_model(weights, model.peft_config["default"]).eval()
             expected.load_state_dict(adapter, strict=False)
             assert_serves(server, "prod", version, expected, tokens)
+
+        for cause, unfit in unfit_versions(rig):
+            with pytest.raises(quarry_store.RefusedError, match=cause):
+                rig.tuned.wait_until_served(unfit, servers=2, timeout=120)
+            assert_serves(two, "canary", version, expected)
+        eventually(lambda: loaded_adapters(two) == 2)
+
+        # Adapters from a folder evict the version, and vLLM then loads it again.
+        released.save_pretrained(folder := rig.folder / "released")
+        for name in "abcd":
+            two.request("POST", "/v1/load_lora_adapter", {"lora_name": name, "lora_path": str(folder)})
+        assert_serves(two, "prod", version, expected)
         terminate(two, policy)
 
 

@@ -67,9 +67,11 @@ def unused_tensors(manager: Any, lora: Any, tensors: Mapping[str, Any]) -> list[
 def unused_error(names: Iterable[str]) -> UnfitError:
     first, *others = sorted(names)
     if ".embed_tokens." in first or ".lm_head." in first:
-        remedy = "start the server with --enable-lora-embedding-modules"
+        remedy = "add --enable-lora-embedding-modules"
     else:
         remedy = "check the base model and --lora-target-modules"
+    # The list of servers has room for only 200 bytes.
+    first = first.removeprefix("base_model.model.")
     return UnfitError(f"vLLM would ignore {first} (tensors without a layer: {len(others) + 1}): {remedy}")
 
 

@@ -4,6 +4,7 @@ vLLM reads an adapter again after it has evicted it. The hook at the end of this
 needs neither the cluster nor a folder. The executor calls `stage`, `load` and `free` on the worker's own thread.
 """
 
+import re
 import textwrap
 import time
 from dataclasses import dataclass
@@ -20,6 +21,8 @@ from .hooks import LoRARequest, WorkerLoRAManager, _TensorLoRARequest
 from .paths import path_of, version_at
 
 _CAUSE_CHARACTERS_MAX = 400
+# vLLM lists all modules of the model before the adapter's, which a report would cut off.
+_KNOWN_MODULES = re.compile(r"While loading LoRA, expected target modules in \{.*?\} but received")
 
 
 class Outcome(TypedDict):
@@ -60,7 +63,8 @@ def load(worker: Any, name: str, version: str, number: int, is_3d: bool) -> Outc
         worker.add_lora(LoRARequest(name, number, path_of(version), is_3d_lora_weight=is_3d))
     except Exception as error:
         may_pass = number not in _loaded or isinstance(error, MemoryError | torch.OutOfMemoryError)
-        cause = textwrap.shorten(str(error) or repr(error), _CAUSE_CHARACTERS_MAX)
+        cause = _KNOWN_MODULES.sub("the served model lacks the modules", str(error) or repr(error))
+        cause = textwrap.shorten(cause, _CAUSE_CHARACTERS_MAX)
         return Outcome(failure=cause, is_unfit=not may_pass, unused=[])
     return Outcome(failure=None, is_unfit=False, unused=adapter.unused or [])
 
