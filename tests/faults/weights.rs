@@ -94,8 +94,8 @@ async fn health_and_metrics_show_bad_servers_and_a_lost_version_until_a_copy_res
     assert!(health.await.contains(r"no fit\\u{1b}"));
     let admin = cluster.admin_address(Member::Meta(1)).await;
     let scrape = Scrape::of(&admin, TIMEOUT).await.unwrap();
-    let count = |state| scrape.sum("quarry_meta_weights_servers", &[("namespace", "models"), ("state", state)]);
-    assert_eq!(["serving", "lagging", "refusing", "silent"].map(count), [1.0, 1.0, 1.0, 0.0]);
+    let count = |state| scrape.first("quarry_meta_weights_servers", &[("namespace", "models"), ("state", state)]);
+    assert_eq!(["serving", "lagging", "refusing", "silent"].map(count), [1.0, 1.0, 1.0, 0.0].map(Some));
 
     let node = *cluster.members().iter().find(|it| !matches!(it, Member::Meta(_))).unwrap();
     cluster.kill(node, Signal::KILL).await.unwrap();

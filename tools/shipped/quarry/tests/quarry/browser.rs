@@ -246,7 +246,9 @@ async fn a_browser_renders_the_cluster_and_escapes_node_data() {
     let poisoned = "const bad = '<img src=x onerror=alert(1)><script>alert(2)</scr' + 'ipt>'; \
         draw({ node: 1, cluster: bad, generation: 1, build: bad, shards: [], \
                durable: [{ shard: 1, values: 1, under_replicated: 0, waiting: 0, lost: 0, orphans: 0, expired: 0, \
-                           recovering: [bad] }], journal_warnings: [bad], \
+                           recovering: [bad] }], journal_warnings: [bad], weights_warnings: [bad], \
+               models: [{ namespace: bad, model: bad, current: bad, current_lost: true, lost_tags: [bad], serving: 1, \
+                          lagging: 1, refusing: 1, silent: 1 }], \
                health: { state: 'unavailable', problems: [bad] }, \
                objects: [{ shard: bad, states: new Proxy({}, { get: () => ({ objects: 1 }) }), backlog_bytes: 1, \
                            staged_bytes: 1, oldest_due_ms: 1, sessions: 1, tombstones: 1 }], object_problems: [bad], \

@@ -70,7 +70,7 @@ async fn an_import_publishes_a_whole_model_and_no_accident() {
 #[tokio::test]
 async fn a_tagged_version_stays_and_is_copied_and_exported_with_its_id_and_its_files() {
     let fixture = Fixture::with_region("128MiB").await;
-    fixture.done("namespace create models --class memory --copies 1 --quota 32MiB");
+    fixture.done("namespace create models --class memory --copies 1 --quota 96MiB");
     let done = |line: &str| serde_json::from_slice::<Value>(&fixture.done(&format!("-o json weights {line}"))).unwrap();
     let refused = |line: &str, cause: &str| {
         let output = fixture.on(&format!("weights {line}"));
@@ -80,7 +80,7 @@ async fn a_tagged_version_stays_and_is_copied_and_exported_with_its_id_and_its_f
         fixture.file("model/model.safetensors", &safetensors(&["a", "b"], step.into()));
         done(&format!("import {} quarry://models/m --step {step}", fixture.path("model")))["version"].clone()
     };
-    let tokenizer = "many tokens ".repeat(200_000);
+    let tokenizer = "many tokens ".repeat(100_000);
     for (name, content) in [("config.json", "{}"), ("tokenizer.json", &tokenizer), ("notes.txt", "private")] {
         fixture.file(&format!("model/{name}"), content.as_bytes());
     }
