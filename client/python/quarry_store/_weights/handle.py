@@ -153,7 +153,7 @@ class _Base(Handle[_native.Weights]):
 
     @property
     def follows(self) -> str | None:
-        """The tag, step or ID after the `@` of the model's name. Without one, the handle follows the current version."""
+        """The tag, step or ID after the `@` in the model's name. Without one, it follows the current version."""
         return self._native.follows()[0]
 
     @property
@@ -277,7 +277,9 @@ class Weights(_Base):
         one, and so do `Client.close` and the end of the program. A failure is logged, and raised by the future.
         """
         publisher, url = self._own_publisher(), self._url()
-        send = publisher.snapshot(self._native, model, Call("publish_async", url, step, dtype, rewind, force, adapter), group)
+        send = publisher.snapshot(
+            self._native, model, Call("publish_async", url, step, dtype, rewind, force, adapter), group
+        )
         publisher.background = self._link.in_background(
             f"The publish of step {step} to {url}", lambda: Version(**send())
         )
@@ -313,7 +315,9 @@ class Weights(_Base):
 class AsyncWeights(_Base):
     """`Weights` for asyncio. It has no `publish`, because the ranks' collectives belong on the trainer's own thread."""
 
-    async def wait(self, after: Version | int | str | None = None, *, timeout: float = _WAIT_SECONDS) -> AsyncHeldVersion:
+    async def wait(
+        self, after: Version | int | str | None = None, *, timeout: float = _WAIT_SECONDS
+    ) -> AsyncHeldVersion:
         """See `Weights.wait`."""
         hold = await run(self._native.wait(_id(after), timeout))
         return AsyncHeldVersion(**hold.version(), _hold=hold)
