@@ -107,7 +107,7 @@ def test_grpo_survives_a_kill_and_promotes_a_version(tmp_path: Path, monkeypatch
         for name, value in (VARIABLES | {"QUARRY_CLUSTER": str(cluster.file)}).items():
             monkeypatch.setenv(name, value)
         shell(PREPARE[PREPARE.index("quarry namespace") :])
-        tuned = client.weights("models", "tuned")
+        tuned = client.weights("grpo", "tuned")
         canaries = [stack.enter_context(serve(SERVE.replace("8000", port))) for port in ("8000", "8001")]
 
         with in_background(TRAIN) as log:
@@ -149,7 +149,7 @@ def test_grpo_survives_a_kill_and_promotes_a_version(tmp_path: Path, monkeypatch
             assert distance(f"run/checkpoint-{step}", answer) < ROUNDING
 
         shell(PROMOTE + EXPORT)
-        client.weights("models", "tuned@prod").wait_until_served(servers=1, timeout=120)
+        client.weights("grpo", "tuned@prod").wait_until_served(servers=1, timeout=120)
         answer = ask(production)
         assert answer["version"] == tuned.versions()[-1].id
         assert distance("release", answer) == distance("run/checkpoint-7", answer) < ROUNDING
