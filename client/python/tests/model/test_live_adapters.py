@@ -202,7 +202,10 @@ def unfit_versions(rig: Rig) -> Iterator[tuple[str, Version]]:
     yield r"k_proj are \(8, 128\) and \(64, 8\)", cut("self_attn.k_proj.lora_B", 64, None)
     yield r"down_proj are \(8, 64\)", cut("mlp.down_proj.lora_A", None, 64)
     yield r"need \(4, ", rig.publish_edited(lambda _, config: config.update(r=4))
-    yield "not an adapter", rig.tuned.publish({"w": torch.ones(1)}, step=next(_steps), force=True)
+    # The imports above have fenced the rig's own client.
+    with quarry_store.connect(str(rig.cluster)) as client:
+        plain = client.weights("models", "tuned").publish({"w": torch.ones(1)}, step=next(_steps), force=True)
+    yield "not an adapter", plain
 
 
 def test_a_pipeline_takes_an_adapter_only_if_each_tensor_has_a_layer_in_some_stage(rig: Rig) -> None:
