@@ -81,9 +81,11 @@ impl FromStr for VersionName {
         if check_tag(text).is_ok() {
             return Ok(Self::Tag(text.to_owned()));
         }
-        text.parse().map(Self::Step).or_else(|_| text.parse().map(Self::Id)).map_err(|_| {
+        // A shortened ID would name another version.
+        let id = text.parse().ok().filter(|id: &VersionId| id.to_string().eq_ignore_ascii_case(text));
+        text.parse().ok().map(Self::Step).or_else(|| id.map(Self::Id)).ok_or_else(|| {
             HeadError::Invalid(format!(
-                "expected a step, a tag or a version such as 100-9f2c41d07a3be655, found {text:?}"
+                "expected a step, a tag or a whole ID such as 100-9f2c41d07a3be655, found {text:?}"
             ))
         })
     }
@@ -151,7 +153,7 @@ mod tests {
         assert_eq!("40".parse(), Ok(VersionName::Step(40)));
         assert_eq!(format!(" {id}\r\n").parse(), Ok(VersionName::Id(id)));
         assert_eq!("v1.0-ab".parse(), Ok(VersionName::Tag("v1.0-ab".to_owned())));
-        for text in ["", "-1", "1.0", "40-", "a b", "a@b", "größe", &"a".repeat(TAG_BYTES_MAX + 1)] {
+        for text in ["", "-1", "1.0", "40-", "40-ab", "a b", "a@b", "größe", &"a".repeat(TAG_BYTES_MAX + 1)] {
             assert!(text.parse::<VersionName>().is_err(), "{text}");
         }
     }

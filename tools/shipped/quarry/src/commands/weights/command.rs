@@ -2,7 +2,7 @@
 
 use super::{
     export::export,
-    fit::{check_fit, check_kind},
+    fit::Kind,
     import::{Outcome, Receipt, Request, import},
     ls::{ls, version_json},
 };
@@ -103,11 +103,9 @@ async fn execute(client: &Client, url: &ModelUrl, command: &WeightsCommand) -> R
                 }
                 error => error.into(),
             })?;
-            let text = match weights.versions().await?.pop().filter(|current| current.id != version.id) {
-                Some(current) => format!("restored {}; the current version is {}", version.id, current.id),
-                None => format!("copied {}, {}", version.id, machine::size(version.bytes)),
-            };
-            Ok((version_json(&version), text))
+            let other = weights.versions().await?.pop().filter(|current| current.id != version.id);
+            let remark = other.map(|current| format!("; the current version is {}", current.id)).unwrap_or_default();
+            Ok((version_json(&version), format!("copied {}, {}{remark}", version.id, machine::size(version.bytes))))
         }
         WeightsCommand::Activate { version, .. } => {
             let weights = url.open_whole(client).await?;
@@ -154,8 +152,7 @@ async fn check_successor(weights: &Weights, next: &HeldVersion) -> Result<(), Fa
     match weights.open_followed().await {
         // A version that the model keeps has been its current one.
         Ok(_) if weights.versions().await?.iter().any(|kept| kept.id == next.info().id) => Ok(()),
-        Ok(current) => check_kind(current.is_adapter(), next.is_adapter())
-            .and_then(|()| check_fit(current.tensors(), next.tensors())),
+        Ok(current) => Kind::of(&current).check_successor(&Kind::of(next)),
         Err(WeightsError::NotFound { .. } | WeightsError::Lost { .. }) => Ok(()),
         Err(error) => Err(error.into()),
     }

@@ -1,21 +1,38 @@
 //! Decides whether the servers of one version could take another. No I/O.
 
-use quarry_client::weights::Tensor;
+use quarry_client::weights::{HeldVersion, Tensor};
 use quarry_tools_common::exit::{Code, Failure};
 use std::collections::BTreeMap;
 
-/// Refuses an adapter in the place of a model, and the reverse.
-pub(super) fn check_kind(is_current_adapter: bool, is_adapter: bool) -> Result<(), Failure> {
-    if is_current_adapter == is_adapter {
-        return Ok(());
-    }
-    let [old, new] = [is_current_adapter, is_adapter].map(|it| if it { "an adapter" } else { "a whole model" });
-    let why = format!("the new version is {new}, but the current one is {old}");
-    Err(Failure::new(Code::Conflict, why).hint("give an adapter and its base model different names"))
+/// What the fit of a version depends on.
+pub(super) enum Kind {
+    /// Servers load each version of an adapter afresh, so its rank and its layers may change.
+    Adapter,
+    Model(Vec<Tensor>),
 }
 
-/// Refuses tensors that the servers of the current version could not take.
-pub(super) fn check_fit(current: &[Tensor], offered: &[Tensor]) -> Result<(), Failure> {
+impl Kind {
+    pub(super) fn new(is_adapter: bool, tensors: &[Tensor]) -> Self {
+        if is_adapter { Self::Adapter } else { Self::Model(tensors.to_vec()) }
+    }
+
+    pub(super) fn of(version: &HeldVersion) -> Self {
+        Self::new(version.is_adapter(), version.tensors())
+    }
+
+    /// Refuses a version that the servers of this one could not take.
+    pub(super) fn check_successor(&self, next: &Self) -> Result<(), Failure> {
+        let why = match (self, next) {
+            (Self::Adapter, Self::Adapter) => return Ok(()),
+            (Self::Model(current), Self::Model(offered)) => return check_fit(current, offered),
+            (Self::Adapter, Self::Model(_)) => "the new version is a whole model, but the current one is an adapter",
+            (Self::Model(_), Self::Adapter) => "the new version is an adapter, but the current one is a whole model",
+        };
+        Err(Failure::new(Code::Conflict, why).hint("give an adapter and its base model different names"))
+    }
+}
+
+fn check_fit(current: &[Tensor], offered: &[Tensor]) -> Result<(), Failure> {
     let (current, offered) = (by_name(current), by_name(offered));
     let fits = |name: &str| match (current.get(name), offered.get(name)) {
         (Some(old), Some(new)) => old.shape == new.shape && (old.dtype == new.dtype || is_plain(old) && is_plain(new)),
@@ -45,6 +62,16 @@ fn is_plain(tensor: &Tensor) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_adapter_may_change_its_tensors_but_not_its_kind() {
+        let kind = |is_adapter, rank| Kind::new(is_adapter, &[Tensor::new("a", "BF16", [rank, 3])]);
+        assert!(kind(true, 8).check_successor(&kind(true, 16)).is_ok());
+        for (old, new) in [(true, false), (false, true)] {
+            let refusal = kind(old, 8).check_successor(&kind(new, 8)).unwrap_err().to_string();
+            assert!(refusal.contains("an adapter") && refusal.contains("a whole model"), "{refusal}");
+        }
+    }
 
     #[test]
     fn only_optional_tensors_and_the_width_of_a_plain_float_may_change() {

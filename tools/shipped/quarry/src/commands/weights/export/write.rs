@@ -42,7 +42,8 @@ fn prepare(folder: &Path, partial: &Path) -> Result<File, Failure> {
     let lock = File::open(folder).map_err(failure)?;
     let is_locked = matches!(lock.try_lock(), Err(fs::TryLockError::WouldBlock));
     // Files of another model would mix with these, and Transformers would prefer some of them.
-    if is_locked || fs::read_dir(folder).map_err(failure)?.flatten().any(|entry| entry.file_name() != PARTIAL) {
+    let entries = fs::read_dir(folder).and_then(Iterator::collect::<io::Result<Vec<_>>>).map_err(failure)?;
+    if is_locked || entries.iter().any(|entry| entry.file_name() != PARTIAL) {
         return Err(
             Failure::new(Code::Conflict, format!("{} is not empty", folder.display())).hint("name a new folder")
         );

@@ -2,7 +2,7 @@
 
 use super::{
     super::{
-        fit::{check_fit, check_kind},
+        fit::Kind,
         pieces::{self, GROUP_BYTES},
     },
     finite::has_diverged,
@@ -85,12 +85,12 @@ impl Import<'_> {
             return guard::decide(self.request, current, None);
         }
         // A trainer may retire the version while the files are read, so the cluster is asked first.
-        let tensors = match self.tensors_of(version).await {
-            Ok(tensors) => Some(tensors),
+        let kind = match self.kind_of(version).await {
+            Ok(kind) => Some(kind),
             Err(WeightsError::Lost { .. }) => None,
             Err(error) => return Err(error.into()),
         };
-        current.is_lost = tensors.is_none();
+        current.is_lost = kind.is_none();
         let receipt = match Receipt::read(self.namespace, self.weights.name()).await {
             Err(_) if current.is_lost => None,
             receipt => receipt?,
@@ -105,18 +105,16 @@ impl Import<'_> {
         };
         let imported = receipt.filter(is_same).map(|receipt| receipt.version);
         let decision = guard::decide(self.request, current, imported)?;
-        if let (Decision::Publish { .. }, Some((is_adapter, tensors))) = (&decision, tensors) {
-            check_kind(is_adapter, self.request.is_adapter)?;
-            check_fit(&tensors, self.layout.tensors())?;
+        if let (Decision::Publish { .. }, Some(kind)) = (&decision, kind) {
+            kind.check_successor(&Kind::new(self.request.is_adapter, self.layout.tensors()))?;
         }
         Ok(decision)
     }
 
-    /// Whether the version is an adapter, and its tensors.
-    async fn tensors_of(&self, version: &VersionInfo) -> Result<(bool, Vec<Tensor>), WeightsError> {
+    async fn kind_of(&self, version: &VersionInfo) -> Result<Kind, WeightsError> {
         let held = self.weights.open(version.id).await?;
         self.weights.check_whole(version).await?;
-        Ok((held.is_adapter(), held.tensors().to_vec()))
+        Ok(Kind::of(&held))
     }
 
     async fn publish(&self, step: u64) -> Result<VersionInfo, Failure> {
