@@ -10,7 +10,11 @@ use quarry_head::{Attempt, Head, Keys, VersionInfo};
 use quarry_meta_state::{Shard, shard::durable::Availability};
 use quarry_proto::v1;
 use quarry_wire::ids::NamespaceId;
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 use tokio::{
     task::yield_now,
     time::{Instant, sleep},
@@ -95,12 +99,7 @@ impl Survey {
                 ..servers(reports)
             });
         }
-        models.sort_by_key(|it| {
-            let is_whole = !it.is_current_lost && it.lost_tags.is_empty();
-            (is_whole, it.refusing.is_none(), it.lagging.is_none() && it.silent.is_none(), it.serving == 0)
-        });
-        models.truncate(MODELS_MAX);
-        Some(models)
+        Some(most_urgent(models))
     }
 
     /// The values of `attempt` that have a copy, or are in the journal of a node that may return.
@@ -115,12 +114,30 @@ impl Survey {
     }
 }
 
+/// Findings come first. The namespaces take turns, so that those of one team cannot hide another's.
+fn most_urgent(mut models: Vec<v1::ModelStatus>) -> Vec<v1::ModelStatus> {
+    let is_fine = |it: &v1::ModelStatus| {
+        let is_whole = !it.is_current_lost && it.lost_tags.is_empty();
+        [is_whole, it.refusing.is_none(), it.lagging.is_none() && it.silent.is_none()]
+    };
+    models.sort_by_key(|it| (is_fine(it), it.serving == 0));
+    let mut turns = BTreeMap::<String, usize>::new();
+    let mut ranked = Vec::from_iter(models.into_iter().map(|it| {
+        let turn = turns.entry(it.namespace.clone()).or_default();
+        *turn += 1;
+        (*turn, it)
+    }));
+    ranked.sort_by_key(|(turn, it)| (is_fine(it) == [true; 3], *turn));
+    ranked.into_iter().take(MODELS_MAX).map(|(_, it)| it).collect()
+}
+
 /// A status that has only the groups of servers.
 fn servers(v1::ListReadersReply { mut readers, silent, .. }: v1::ListReadersReply) -> v1::ModelStatus {
     readers.retain(|it| !it.server.is_empty());
     readers.dedup_by(|one, other| one.server == other.server);
     let (refusing, others): (Vec<_>, Vec<_>) = readers.into_iter().partition(|it| it.refused != 0);
-    let (lagging, serving): (Vec<_>, Vec<_>) = others.into_iter().partition(|it| it.lags);
+    let (lagging, mut serving): (Vec<_>, Vec<_>) = others.into_iter().partition(|it| it.lags);
+    serving.retain(|it| it.version != 0);
     let count = |servers: &[v1::HeadReader]| u32::try_from(servers.len()).unwrap_or(u32::MAX);
     let group = |servers: &[v1::HeadReader]| {
         let mut sorted = Vec::from_iter(servers);
@@ -131,4 +148,27 @@ fn servers(v1::ListReadersReply { mut readers, silent, .. }: v1::ListReadersRepl
     };
     let (lagging, refusing, silent) = (group(&lagging), group(&refusing), group(&silent));
     v1::ModelStatus { serving: count(&serving), lagging, refusing, silent, ..Default::default() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_findings_of_one_namespace_hide_none_of_another() {
+        let model = |namespace: &str| v1::ModelStatus { namespace: namespace.to_owned(), ..Default::default() };
+        let mut models = vec![v1::ModelStatus { is_current_lost: true, ..model("noisy") }; MODELS_MAX];
+        let lagging = v1::ModelStatus { lagging: Some(v1::ServerGroup::default()), ..model("other") };
+        models.extend([model("fine"), lagging.clone()]);
+        let shown = most_urgent(models);
+        assert_eq!((shown.len(), &shown[1]), (MODELS_MAX, &lagging));
+        assert!(shown.iter().all(|it| it.namespace != "fine"));
+    }
+
+    #[test]
+    fn a_server_without_a_version_is_not_serving() {
+        let reader = |name: &str, version| v1::HeadReader { server: name.to_owned(), version, ..Default::default() };
+        let readers = vec![reader("serving", 7), reader("starting", 0)];
+        assert_eq!(servers(v1::ListReadersReply { readers, ..Default::default() }).serving, 1);
+    }
 }
