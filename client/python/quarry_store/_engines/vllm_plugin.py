@@ -5,6 +5,8 @@ from contextlib import suppress
 from functools import wraps
 from typing import Any
 
+from .._weights.live.vllm_settings import LOAD_FORMAT, has_plugin
+
 _CONNECTOR = "QuarryConnector"
 
 
@@ -13,6 +15,7 @@ def register() -> None:
     from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
     from vllm.model_executor.model_loader import register_model_loader
     from vllm.v1.engine.core import EngineCore, EngineCoreProc
+    from vllm.v1.engine.core_client import MPClient
     from vllm.v1.worker.worker_base import WorkerWrapperBase
 
     from .._weights.live import vllm_gate
@@ -25,8 +28,23 @@ def register() -> None:
         register_model_loader("quarry")(QuarryLoader)
         WorkerWrapperBase.init_device = _checking_connector(WorkerWrapperBase.init_device)
         EngineCore.add_lora = adapters.refusing_urls(EngineCore.add_lora)
+        MPClient.shutdown = _letting_workers_sign_off(MPClient.shutdown)
     for method in (*vllm_gate.METHODS, *adapters.METHODS):
         setattr(EngineCoreProc, method.__name__, method)
+
+
+def _letting_workers_sign_off(shutdown: Callable[..., None]) -> Callable[..., None]:
+    """Without the plug-in, a worker has entered the server in its model's list, and must take it off again.
+
+    vLLM's default timeout of 0 kills the workers at once. With none, they get a few seconds, and still abort requests.
+    """
+
+    @wraps(shutdown)
+    def shut_down(client: Any, timeout: float | None = None) -> None:
+        is_listed_by_worker = client.vllm_config.load_config.load_format == LOAD_FORMAT and not has_plugin()
+        shutdown(client, None if is_listed_by_worker and timeout == 0 else timeout)
+
+    return shut_down
 
 
 def _checking_connector(init_device: Callable[..., Any]) -> Callable[..., Any]:

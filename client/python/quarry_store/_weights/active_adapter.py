@@ -12,11 +12,10 @@ import torch
 
 from ..errors import InvalidArgumentError
 from .adapters import is_tuner
+from .live.fit import ADAPTER_CONFIG
 from .slices import Model
 from .tensors import is_instance
 from .wrappers import check_whole, peft_owner, plain_name, state_inside
-
-ADAPTER_CONFIG = "adapter_config.json"
 
 # These initializations subtract the adapter from the base model, or replace the base with a quantized one.
 _CHANGES_BASE = ("pissa", "olora", "corda", "astra", "loftq", "lora_ga")

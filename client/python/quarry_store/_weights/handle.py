@@ -58,7 +58,7 @@ class _Held(Version):
         return {name: TensorInfo(DTYPES[dtype], tuple(shape)) for name, dtype, shape in self._hold.tensors()}
 
     def _read_into(self, model: Model) -> Steps[None]:
-        from .active_adapter import ADAPTER_CONFIG
+        from .live.fit import ADAPTER_CONFIG
         from .targets import check_tied, spare_for, targets_of
 
         files = (yield from step(self._hold.files())) if ADAPTER_CONFIG in self._hold.file_names() else {}

@@ -18,10 +18,11 @@ from .. import _native
 from .._core.ranks import BackgroundRanks, Ranks, announced
 from ..errors import DeadlineError, InvalidArgumentError, LostError, QuarryError, VersionNotFoundError
 from .accidents import Offer, check_kind, check_not_empty, check_successor
-from .active_adapter import ADAPTER_CONFIG, ActiveAdapter
+from .active_adapter import ActiveAdapter
 from .agreement import Call, Replicas, check_calls
 from .configurations import configuration_files
 from .contents import Contents, contents_of
+from .live.fit import ADAPTER_CONFIG
 from .slices import Model, TensorInfo
 from .sources import Sources
 from .tensors import DTYPES
@@ -88,7 +89,7 @@ class Publisher:
 
         def is_planned() -> bool:
             nonlocal sources, files
-            contents, files = _contents_and_files(model, call)
+            contents, files = _contents_and_files(model, call, is_first=ranks.rank == 0)
             sources = Sources(contents, call.dtype, copies_all=copies_all)
             return self._plan is not None and self._plan.key == _key(ranks, sources, call)
 
@@ -115,10 +116,10 @@ def _meet(ranks: Ranks, call: Call) -> None:
         raise InvalidArgumentError(f"dtype must be a floating-point type of torch, found {call.dtype!r}")
 
 
-def _contents_and_files(model: Model, call: Call) -> tuple[Contents, dict[str, bytes]]:
+def _contents_and_files(model: Model, call: Call, *, is_first: bool) -> tuple[Contents, dict[str, bytes]]:
     if not call.adapter:
         contents = contents_of(model)
-        return contents, configuration_files(contents, call.dtype)
+        return contents, configuration_files(contents, call.dtype) if is_first else {}
     adapter = ActiveAdapter(model)
     if not call.force:
         adapter.check_base()
@@ -171,7 +172,7 @@ def _check_fit(weights: _native.Weights, plan: _Plan) -> None:
         _check_fit_with(weights, plan, kept[-1])
     except InvalidArgumentError:
         # The current version may be an accident that no server has taken.
-        served = {version for _, version, *_ in weights.servers().wait()}
+        served = {version for _, version, _, follows in weights.servers().wait() if follows is None}
         newest = next((it for it in reversed(kept) if it in served), kept[-1])
         if newest == kept[-1]:
             raise

@@ -7,8 +7,9 @@ import torch
 
 from .._core import device
 from ..errors import InvalidArgumentError
-from .active_adapter import ADAPTER_CONFIG, ActiveAdapter
+from .active_adapter import ActiveAdapter
 from .contents import contents_of
+from .live.fit import ADAPTER_CONFIG
 from .slices import Model, Slice, TensorInfo
 from .tensors import Stored, bytes_of, is_wide_float, slices_of
 from .wrappers import is_fsdp1, is_transformers, peft_owner, state_of, without_parallel

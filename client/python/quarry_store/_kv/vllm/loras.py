@@ -17,6 +17,7 @@ from typing import Any
 from weakref import WeakValueDictionary, finalize
 
 from ..._weights.live.adapters.paths import version_at
+from ..identity.digest import log_settings
 from ..identity.fingerprint import is_snapshot
 from ..identity.lora_files import LoraFiles, is_local
 
@@ -79,6 +80,8 @@ class Loras:
     def _activate(self, lora: Any) -> "_Adapter":
         """The workers use the adapter under its number from now on."""
         adapter = self._adapter(lora)
+        if not adapter.was_active:
+            log_settings("a LoRA adapter from files", {"name": lora.lora_name, "path": lora.lora_path})
         adapter.was_active = True
         previous = self._by_number.get(lora.lora_int_id)
         self._by_number[lora.lora_int_id] = adapter

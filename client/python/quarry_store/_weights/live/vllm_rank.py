@@ -25,12 +25,11 @@ from .fetch import Progress
 from .fit import UnfitError, check_scales
 from .source import Source, logger, server_name
 from .stage import Box, Stage, stream, whole
-from .vllm_settings import Settings
+from .vllm_settings import Settings, has_plugin
 
 VLLM = Engine("vLLM", "vllm", (0, 36), (0, 36), why_not_older="cannot plan which slices of the weights a rank needs")
 
 with VLLM.importing("vllm.v1.engine.core:EngineCore._reset_caches"):
-    from vllm import envs
     from vllm.distributed import get_world_group
     from vllm.distributed.weight_transfer.base import ParamMeta
     from vllm.model_executor.layers.fused_moe.oracle.unquantized import UnquantizedMoeBackend
@@ -334,20 +333,16 @@ def _forget_packing_kernels(model: Any) -> None:
             method.moe_kernel = None
 
 
-def _has_plugin() -> bool:
-    return "quarry" in (envs.VLLM_PLUGINS or ())
-
-
 def _reports_for_server(parallel: Any) -> bool:
     """Without the plug-in in the front end, the server's first worker enters it in the model's list."""
     is_first_engine = not (
         parallel.data_parallel_rank_local if parallel.local_engines_only else parallel.data_parallel_index
     )
-    return not _has_plugin() and is_first_engine and get_world_group().rank_in_group % parallel.world_size == 0
+    return not has_plugin() and is_first_engine and get_world_group().rank_in_group % parallel.world_size == 0
 
 
 def _check(config: Any, *, follows: bool) -> None:
-    if follows and not _has_plugin():
+    if follows and not has_plugin():
         raise ConfigurationError(
             "vLLM starts the plug-in that follows new weights only if VLLM_PLUGINS lists quarry: set that variable, "
             'or add "follow": false to --model-loader-extra-config'

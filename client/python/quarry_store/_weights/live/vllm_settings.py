@@ -43,3 +43,10 @@ class Settings:
 
     def source(self) -> Source:
         return Source(self.weights, self.cluster, self.credentials)
+
+
+def has_plugin() -> bool:
+    """Whether vLLM starts the endpoint plug-in."""
+    from vllm import envs
+
+    return "quarry" in (envs.VLLM_PLUGINS or ())
