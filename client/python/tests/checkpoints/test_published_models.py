@@ -156,6 +156,16 @@ def test_a_model_that_fits_the_servers_follows_an_accident_without_force(policy:
         assert policy.publish({"w": torch.ones(2)}, step=2).step == 2
 
 
+def test_a_pinned_server_excuses_no_other_shape(client: Client, models: str, policy: Weights) -> None:
+    pinned = policy.publish({"w": torch.ones(2)}, step=0)
+    policy.publish({"w": torch.ones(3)}, step=1, force=True)
+    with client.weights(models, "policy@0").report("server") as reporter:
+        reporter.set(pinned)
+        eventually(lambda: [it.version for it in policy.servers()] == [pinned.id])
+        with pytest.raises(InvalidArgumentError, match="could not take this model"):
+            policy.publish({"w": torch.ones(2)}, step=2)
+
+
 def test_dtype_is_refused_if_nothing_shows_what_must_stay_in_float32(policy: Weights) -> None:
     class Custom(PreTrainedModel):
         def __init__(self, config: PreTrainedConfig, width: int) -> None:

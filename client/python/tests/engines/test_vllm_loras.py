@@ -11,7 +11,7 @@ from vllm.lora.request import LoRARequest
 from vllm.v1.request import Request
 
 from quarry_store._weights.live.adapters.paths import path_of
-from support import link_blobs
+from support import link_blobs, logged_settings
 from vllm_either import start
 from vllm_rig import CHUNK_TOKENS, Engine, Start, folder
 
@@ -44,6 +44,14 @@ def run(engine: Engine, lora: LoRARequest) -> int | None:
 
 def test_a_lora_that_is_retrained_at_its_path_has_other_keys(serve: Start, tmp_path: Path) -> None:
     assert [run(serve(), train(tmp_path, weights)) for weights in (b"first", b"other", b"first")] == [0, 0, HIT]
+
+
+def test_the_log_shows_the_paths_that_keep_equal_loras_apart(
+    serve: Start, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    folders = [tmp_path / "one", tmp_path / "other"]
+    assert [run(serve(), train(it, b"equal")) for it in folders] == [0, 0]
+    assert {f'path="{it}"' for it in folders} <= logged_settings(caplog.text)
 
 
 def test_a_lora_that_changes_in_a_running_engine_is_private_until_it_gets_a_new_name(

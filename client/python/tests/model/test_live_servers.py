@@ -267,3 +267,23 @@ def test_sglang_follows_and_keeps_its_kv_under_the_version(tmp_path: Path, monke
             # Only resumed memory may have other weights than its version's.
             causes = re.findall("summed the model's tensors (.*), in", server.log.read_text())
             assert set(causes) <= {"after its memory was resumed"}
+
+
+def test_sglang_follows_a_tag_and_not_the_trainer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with trainer(tmp_path, "dense") as rig:
+        for name, value in (rig.environment | {"QUARRY_WEIGHTS": "quarry://models/policy@prod"}).items():
+            monkeypatch.setenv(name, value)
+        imported = rig.policy.versions()[-1]
+        rig.policy.tag(imported, "prod")
+        rig.train(servers=0)
+        trained = rig.policy.versions()[-1]
+        with sglang.serve(tmp_path / "config", rig.cluster) as server:
+
+            def answering_version() -> str:
+                reply = server.post("/generate", input_ids=prompt("tag", 20), sampling_params={"max_new_tokens": 1})
+                return str(json.loads(reply)["meta_info"]["weight_version"])
+
+            assert answering_version() == imported.id
+            rig.policy.tag(trained, "prod")
+            eventually(lambda: [(it.version, it.follows) for it in rig.policy.servers()] == [(trained.id, "prod")], 120)
+            assert answering_version() == trained.id
