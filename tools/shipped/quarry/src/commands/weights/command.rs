@@ -129,7 +129,10 @@ async fn execute(client: &Client, url: &ModelUrl, command: &WeightsCommand) -> R
             if weights.tags().await?.is_empty() {
                 Receipt::delete(&client.namespace(&url.namespace).await?, weights.name()).await?;
             }
-            weights.remove().await?;
+            weights.remove().await.map_err(|error| match error {
+                WeightsError::Tagged { .. } => Failure::from(error).hint("quarry weights untag removes a tag"),
+                error => error.into(),
+            })?;
             Ok((json!({ "model": url.name }), format!("removed {}", url.name)))
         }
     }
