@@ -113,12 +113,13 @@ def test_a_missing_rival_gives_no_verdict() -> None:
 def test_the_readme_compares_the_local_path_with_the_faster_local_mode() -> None:
     times = {"quarry": 1000, "quarry-local": 3000, "mooncake-daemon": 4000, "mooncake-segment": 2000}
     text = summary.headlines({f"prefix/{store}/hit/48x2MiB": micros for store, micros in times.items()})
-    assert "| loading a long prompt, same host | 3.00 ms | Mooncake's segment: 2.00 ms | 1.5x slower |" in text
+    assert "load 96 MiB of KV, same host | 3.00 ms | Mooncake's segment: 2.00 ms | 1.5x slower |" in text
 
 
-def test_the_readme_counts_the_losses_of_all_interfaces() -> None:
-    text = summary.headlines({"breadth/small/get/quarry": 2, "breadth/small/get/minio": 1})
-    assert "Against MinIO, it wins 0 of 1 and loses 1." in text
+def test_the_readme_counts_the_publish_against_a_broadcast() -> None:
+    seconds = {"servers/small/publish_seconds": 2, "servers/small/all_seconds": 4, "gloo/small/all_seconds": 5}
+    text = summary.headlines({f"weights/{case}": it for case, it in seconds.items()})
+    assert "| 6.00 s | gloo: 5.00 s | 1.2x slower |" in text
 
 
 @pytest.mark.parametrize(
@@ -136,7 +137,7 @@ def test_a_figure_must_take_the_path_that_it_names(
 
 def test_the_summary_names_each_loss_on_the_links() -> None:
     text = summary.overview({"links/quarry/grow/joined/of_ideal": 0.83, "links/mooncake/grow/joined/of_ideal": 0.91})
-    assert "loses 1: when four put after a join (0.83 of their rate against 0.91)" in text
+    assert "behind when four put after a join (0.83 of their rate against 0.91)" in text
 
 
 def test_the_summary_says_how_often_the_cpu_limited_mooncake() -> None:

@@ -48,7 +48,7 @@ def compare(label: str, unit: Unit, values: dict[str, float | None]) -> list[Com
     theirs, rival = (max if unit.is_more_better else min)((value, store) for store, value in rivals.items())
     our_text, their_text = (number(it, unit.scale) + unit.suffix for it in (ours, theirs))
     ratio = max(ours, theirs) / min(ours, theirs) if ours and theirs else math.inf
-    return [Comparison(label, _verdict(ours, theirs, unit), our_text, NAMES[rival], their_text, ratio)]
+    return [Comparison(label, _verdict(ours, theirs, unit), our_text, NAMES.get(rival, rival), their_text, ratio)]
 
 
 def _verdict(ours: float, theirs: float, unit: Unit) -> str:
@@ -59,20 +59,27 @@ def _verdict(ours: float, theirs: float, unit: Unit) -> str:
 
 def overview(figures: Figures) -> str:
     """The summary of docs/performance.md."""
-    comparisons = _serving(figures) + _calls(figures) + _same_host(figures) + _rates(figures)
-    comparisons.sort(key=lambda it: VERDICTS.index(it.verdict))
+    groups = _serving, _prompts, _calls, _rates, _checkpoints, _objects, _weights
+    comparisons = sorted((it for group in groups for it in group(figures)), key=lambda it: VERDICTS.index(it.verdict))
     rows = [[it.label, it.verdict, it.ours, f"{it.rival}: {it.theirs}"] for it in comparisons]
-    table = markdown([["case", "Quarry is", "Quarry", "best rival"], *rows])
-    return "\n\n".join([table, _breadth(figures), _links(figures)])
+    return "\n\n".join([markdown([["case", "Quarry is", "Quarry", "best rival"], *rows]), _links(figures)])
 
 
 def headlines(figures: Figures) -> str:
-    """The summary of the README."""
+    """The summary of the README. The tasks are fixed, so that no result decides whether it is shown."""
+    jobs = {
+        "KV cache": _prompts(figures),
+        "checkpoints": _checkpoints(figures),
+        "live weights": _weights(figures),
+        "small data": _calls(figures) + _objects(figures),
+    }
     rows = []
-    for it in _calls(figures) + _same_host(figures):
-        result = {"ahead": f"**{it.ratio:.1f}x faster**", "level": "level", "behind": f"{it.ratio:.1f}x slower"}
-        rows.append([it.label, it.ours, f"{it.rival}: {it.theirs}", result[it.verdict]])
-    return "\n\n".join([markdown([["task", "Quarry", "fastest rival", "Quarry is"], *rows]), _breadth(figures)])
+    for job, comparisons in jobs.items():
+        for place, it in enumerate(comparisons):
+            result = {"ahead": f"**{it.ratio:.1f}x faster**", "level": "level", "behind": f"{it.ratio:.1f}x slower"}
+            task = it.label if place else f"**{job}:** {it.label}"
+            rows.append([task, it.ours, f"{it.rival}: {it.theirs}", result[it.verdict]])
+    return markdown([["task", "Quarry", "fastest rival", "Quarry is"], *rows])
 
 
 def _serving(figures: Figures) -> list[Comparison]:
@@ -89,37 +96,50 @@ def _serving(figures: Figures) -> list[Comparison]:
     ]
 
 
-def _calls(figures: Figures) -> list[Comparison]:
-    times = {
-        "loading a long prompt (96 MiB)": _by_store(figures, "prefix/{}/hit/48x2MiB"),
-        "loading a short prompt (1 MiB)": _by_store(figures, "prefix/{}/hit/4x256KiB"),
-        "looking up a prompt": _by_store(figures, "prefix/{}/lookup/4x256KiB"),
-        "storing a long prompt": _by_store(figures, "prefix/{}/store/48x2MiB"),
-        "storing a short prompt": _by_store(figures, "prefix/{}/store/4x256KiB"),
-        "one get of 4 KiB, `fresh=False`": {store: call_us(figures, store, "get", 4, 1) for store in CACHES},
-        "one put of 4 KiB": {store: call_us(figures, store, "put", 4, 1) for store in CACHES},
+def _prompts(figures: Figures) -> list[Comparison]:
+    cases = {
+        "load 96 MiB of KV": ("hit/48x2MiB", CACHES),
+        "load 96 MiB of KV, same host": ("hit/48x2MiB", SAME_HOST),
+        "look up a prompt": ("lookup/4x256KiB", CACHES),
+        "store 96 MiB of KV": ("store/48x2MiB", CACHES),
+        "store 96 MiB of KV, same host": ("store/48x2MiB", SAME_HOST),
+        "store 1 MiB of KV": ("store/4x256KiB", CACHES),
     }
+    times = {label: _by_store(figures, f"prefix/{{}}/{case}", stores) for label, (case, stores) in cases.items()}
     return [it for label, values in times.items() for it in compare(label, MICROS_AS_MS, values)]
 
 
-def _same_host(figures: Figures) -> list[Comparison]:
-    cases = {"loading a long prompt, same host": "hit/48x2MiB", "storing a long prompt, same host": "store/48x2MiB"}
-    times = {label: _by_store(figures, f"prefix/{{}}/{case}", SAME_HOST) for label, case in cases.items()}
+def _calls(figures: Figures) -> list[Comparison]:
+    labels = {"get": "get 4 KiB, `fresh=False`", "put": "put 4 KiB"}
+    times = {label: {store: call_us(figures, store, verb, 4, 1) for store in CACHES} for verb, label in labels.items()}
     return [it for label, values in times.items() for it in compare(label, MICROS_AS_MS, values)]
 
 
-def _breadth(figures: Figures) -> str:
-    """Counts all cases against each rival."""
-    counts = []
-    for rival, name in RIVALS.items():
-        times = (breadth_us(figures, case) for case in CASES if CASES[case].rival == rival)
-        verdicts = [_verdict(ours, theirs, SECONDS) for ours, theirs in times if ours and theirs]
-        counts.append(f"Against {name}, it {_counted(verdicts)}.")
-    return f"The benchmarks also time Quarry in everyday cases, through all interfaces. {' '.join(counts)}"
+def _checkpoints(figures: Figures) -> list[Comparison]:
+    """Local files are faster here than MinIO, which the table of all interfaces has too."""
+    cases = {f"{verb} a checkpoint of 256 MiB": f"dcp/{verb}-1MiB-files" for verb in ("save", "load")}
+    return [it for label, case in cases.items() for it in _everyday(figures, label, case)]
 
 
-def _counted(verdicts: list[str]) -> str:
-    return f"wins {verdicts.count('ahead')} of {len(verdicts)} and loses {verdicts.count('behind')}"
+def _objects(figures: Figures) -> list[Comparison]:
+    cases = {"put 2,000 objects at once": "small/put-many", "put 200 objects singly": "small/put"}
+    return [it for label, case in cases.items() for it in _everyday(figures, label, case)]
+
+
+def _everyday(figures: Figures, label: str, case: str) -> list[Comparison]:
+    ours, theirs = breadth_us(figures, case)
+    return compare(label, MICROS_AS_MS, {"quarry": ours, RIVALS[CASES[case].rival]: theirs})
+
+
+def _weights(figures: Figures) -> list[Comparison]:
+    """A broadcast begins at the trainer, so Quarry's time includes the publish."""
+    publish, reads = (figures.get(f"weights/servers/small/{it}_seconds") for it in ("publish", "all"))
+    sends = {"quarry": publish and reads and publish + reads, "gloo": figures.get("weights/gloo/small/all_seconds")}
+    rates = {it: figures.get(f"local-weights/{it}") for it in ("read_into", "safetensors")}
+    return [
+        *compare("send 25 MiB to twelve servers", SECONDS, sends),
+        *compare("read weights, same host", GIB_S, rates),
+    ]
 
 
 def _rates(figures: Figures) -> list[Comparison]:
@@ -139,9 +159,10 @@ def _links(figures: Figures) -> str:
     for phase, label in LINKS.items():
         cases += compare(label, AMOUNT, _by_store(figures, f"links/{{}}/{phase}/of_ideal", ["quarry", "mooncake"]))
 
-    text = f"Against Mooncake across slow links, it {_counted([it.verdict for it in cases])}"
+    verdicts = [it.verdict for it in cases]
+    text = f"Across slow links, Quarry is ahead of Mooncake in {verdicts.count('ahead')} of {len(verdicts)} cases"
     losses = [f"{it.label} ({it.ours} of their rate against {it.theirs})" for it in cases if it.verdict == "behind"]
-    text += f": when {_listed(losses)}." if losses else "."
+    text += f", and behind when {_listed(losses)}." if losses else "."
 
     busy = sum(figures.get(f"links/mooncake/{phase}/cpu_idle", 1) < CPU_IDLE_MIN for phase in LINKS)
     return f"{text} In {busy} of the cases, Mooncake used up the CPU." if busy else text
