@@ -226,7 +226,7 @@ class BlockClient:
     def register(self, memory: Data) -> None:
         """Registers the engine's pool once, instead of its buffers for each load. It is kept until `close`.
 
-        An RDMA NIC pins it before this returns, which takes about 80 ms per GB.
+        An RDMA NIC pins it before this returns, which takes longer for more memory.
         """
         self._native.register(shared(memory)).wait()
 

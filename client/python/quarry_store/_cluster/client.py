@@ -30,7 +30,7 @@ class _Base:
         """Registers memory with the fabric, and keeps it alive until `close`.
 
         Reads into other memory register it each time, which costs microseconds over TCP and milliseconds with a NIC.
-        A NIC pins the memory before this returns, which takes about 80 ms per GB.
+        A NIC pins the memory before this returns, which takes longer for more memory.
         """
         self._native.register(shared(buffer)).wait()
 
