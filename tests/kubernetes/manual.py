@@ -28,11 +28,12 @@ class Page:
         for old, new in (changes or {}).items():
             assert old in commands, f"the commands under {heading!r} lack {old!r}"
             commands = commands.replace(old, new)
-        admin_function = GUIDE.commands("Run commands").splitlines()[0]
+        admin_function = UPKEEP.commands("Run commands").splitlines()[0]
         return sh(f"{admin_function}\n{commands}")
 
 
 GUIDE = Page(REPOSITORY / "docs/operate/kubernetes.md")
+UPKEEP = Page(REPOSITORY / "docs/operate/kubernetes-upkeep.md")
 REFERENCE = Page(REPOSITORY / "docs/reference/kubernetes.md")
 
 

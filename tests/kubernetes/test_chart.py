@@ -16,7 +16,7 @@ from commands import CommandError, Object, create, sh, wait_until
 from installed import Admin, assert_upgraded_in_order, container, get, is_ready, no_restarts, pods, renewed_in_place
 from load import NODE_MIB, Load
 from machine import Machine
-from manual import GUIDE, REFERENCE, copy_deploy, copy_released_deploy
+from manual import GUIDE, REFERENCE, UPKEEP, copy_deploy, copy_released_deploy
 from policies import assert_only_clients_are_admitted
 
 CLIENT = "client-engines.pem"
@@ -48,7 +48,7 @@ class TestTrial:
         assert not re.search(r"(runAsUser|runAsGroup|fsGroup):", sh(f"{chart},user=assigned"))
 
     def test_the_admin_pod_lists_nodes_and_takes_a_backup(self) -> None:
-        assert re.search(r"101 .*quarry-datanode-0", GUIDE.follow("Run commands"))
+        assert re.search(r"101 .*quarry-datanode-0", UPKEEP.follow("Run commands"))
         REFERENCE.follow("Take a backup")
         assert sh("stat -c %a backup.tar") == "600"
         sh("tar -xf backup.tar; raft-admin snapshot status backup")
@@ -104,7 +104,7 @@ class TestTrial:
 
     def test_uninstalling_does_not_wait_for_the_drains_timeout(self) -> None:
         began = time.monotonic()
-        GUIDE.follow("Uninstall")
+        UPKEEP.follow("Uninstall")
         assert not pods()
         assert time.monotonic() - began < 90
 
@@ -123,20 +123,20 @@ class TestUpkeep:
         with load.undisturbed():
             # As in the upgrade of a node pool, only the disruption budgets set the pace.
             for number in range(1, cluster.MACHINES + 1):
-                GUIDE.follow("Drain a machine", {"node-1": f"node-{number}"})
+                UPKEEP.follow("Drain a machine", {"node-1": f"node-{number}"})
         assert before.isdisjoint(pod["metadata"]["uid"] for pod in pods().values())
         load.admin.assert_hosts_are_machines()
 
     def test_renewal_needs_no_restart(self, load: Load) -> None:
         with load.undisturbed(), renewed_in_place():
-            GUIDE.follow("Renew the certificates")
+            UPKEEP.follow("Renew the certificates")
 
     def test_scaling_down_and_up_gives_the_pod_a_new_number(self, load: Load) -> None:
         with load.undisturbed(), no_restarts():
             for number in (104, 105):
-                GUIDE.follow("Add a data node")
+                UPKEEP.follow("Add a data node")
                 assert load.admin.data_nodes()["quarry-datanode-3"]["node"] == number
-                GUIDE.follow("Remove a data node", {"104": str(number)})
+                UPKEEP.follow("Remove a data node", {"104": str(number)})
                 assert "quarry-datanode-3" not in load.admin.data_nodes()
 
     def test_a_lost_claim_of_a_meta_node_is_reported_and_replaced(self, load: Load) -> None:
@@ -157,14 +157,14 @@ class TestUpkeep:
         with pytest.raises(CommandError, match="Upgrade the meta nodes first"):
             sh(f"{HELM_UPGRADE} --set image.tag={images.NEXT_VERSION}")
         with load.undisturbed():
-            GUIDE.follow("Upgrade")
+            UPKEEP.follow("Upgrade")
             assert_upgraded_in_order(images.NEXT)
 
     def test_memory_is_added_and_taken_back_but_not_resized(self, load: Load) -> None:
         with pytest.raises(CommandError, match=f"datanode.memory={{{NODE_MIB}MiB,1GiB}}"):
             sh(f"{HELM_UPGRADE} --set datanode.memory=2GiB")
         with load.undisturbed():
-            GUIDE.follow("Configure the cluster", {"1GiB,2GiB": f"{NODE_MIB}MiB,{NODE_MIB}MiB"})
+            UPKEEP.follow("Configure the cluster", {"1GiB,2GiB": f"{NODE_MIB}MiB,{NODE_MIB}MiB"})
         assert load.client.namespace("state").durable
         assert sum(node["free_bytes"] for node in load.admin.data_nodes().values()) > 3 * NODE_MIB * 2**20
 
@@ -271,7 +271,7 @@ class TestReleasedChart:
 
         copy_deploy(Path.cwd())
         old = images.RELEASED.split(":")[1]
-        GUIDE.follow("Upgrade", {f"={images.VERSION}": f"={old}", f"={images.NEXT_VERSION}": f"={images.VERSION}"})
+        UPKEEP.follow("Upgrade", {f"={images.VERSION}": f"={old}", f"={images.NEXT_VERSION}": f"={images.VERSION}"})
         assert_upgraded_in_order(images.QUARRY)
         assert admin.run("quarry get --namespace saved key", CLIENT) == "value"
 

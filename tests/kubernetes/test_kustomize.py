@@ -10,7 +10,7 @@ import images
 from commands import sh, wait_until
 from installed import Admin, assert_upgraded_in_order, get, pods, renewed_in_place
 from load import NODE_MIB, Load, repeating
-from manual import GUIDE, REFERENCE, copy_deploy, copy_released_deploy, edit
+from manual import REFERENCE, UPKEEP, copy_deploy, copy_released_deploy, edit
 from policies import CLIENT, assert_only_clients_are_admitted
 
 BASE = "deploy/kubernetes/base"
@@ -113,4 +113,4 @@ class TestReleased:
         sh(f"quarry cluster files --kubernetes quarry --out {EXAMPLE}/files")
         with renewed_in_place():
             changes = {"--renew": f"--renew --out {EXAMPLE}/files", "cluster/secrets": f"{EXAMPLE}/files/secrets"}
-            GUIDE.follow("Renew the certificates", changes)
+            UPKEEP.follow("Renew the certificates", changes)
