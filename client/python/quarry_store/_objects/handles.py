@@ -257,7 +257,7 @@ def delete(
 ) -> Steps[Literal["done", "pending"] | None]:
     """Deletes the object here and in the origin. Returns `None` if the key does not exist.
 
-    After "pending" the cluster is still removing it from the origin. Until then, it takes only puts that upload at once.
+    After "pending" the cluster is still removing it from the origin. Until then, a put of the key must upload at once.
     If the origin refuses the delete, this raises `OriginError`, and the cluster keeps trying.
     An object that only the origin has raises `RefusedError`, unless `include_origin_only` or `cluster_only` is set.
     With `if_version`, or `if_etag` for an object without a version, any other object raises `ConflictError`.
