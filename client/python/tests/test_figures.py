@@ -119,7 +119,7 @@ def test_the_readme_compares_the_local_path_with_the_faster_local_mode() -> None
 def test_the_readme_counts_the_publish_against_a_broadcast() -> None:
     seconds = {"servers/small/publish_seconds": 2, "servers/small/all_seconds": 4, "gloo/small/all_seconds": 5}
     text = summary.headlines({f"weights/{case}": it for case, it in seconds.items()})
-    assert "| 6.00 s | gloo: 5.00 s | 1.2x slower |" in text
+    assert "| 6.00 s | gloo's broadcast: 5.00 s | 1.2x slower |" in text
 
 
 @pytest.mark.parametrize(
@@ -137,7 +137,7 @@ def test_a_figure_must_take_the_path_that_it_names(
 
 def test_the_summary_names_each_loss_on_the_links() -> None:
     text = summary.overview({"links/quarry/grow/joined/of_ideal": 0.83, "links/mooncake/grow/joined/of_ideal": 0.91})
-    assert "behind when four put after a join (0.83 of their rate against 0.91)" in text
+    assert "behind when four clients put beside a new node (0.83 of their rate against 0.91)" in text
 
 
 def test_the_summary_says_how_often_the_cpu_limited_mooncake() -> None:

@@ -71,7 +71,7 @@ def headlines(figures: Figures) -> str:
         "KV cache": _prompts(figures),
         "checkpoints": _checkpoints(figures),
         "live weights": _weights(figures),
-        "small data": _calls(figures) + _objects(figures),
+        "small data": _call(figures, "put 4 KiB", "put") + _objects(figures),
     }
     rows = []
     for job, comparisons in jobs.items():
@@ -92,7 +92,7 @@ def _serving(figures: Figures) -> list[Comparison]:
         *compare("vLLM's first token, one user of a document", SECONDS, document),
         *compare(f"vLLM's first token, {few} users", SECONDS, stores(few, "median_wait")),
         *compare(f"vLLM's first token, {many} users", SECONDS, stores(many, "median_wait")),
-        *compare(f"vLLM's longest step, {many} users", SECONDS, stores(many, "longest_step")),
+        *compare(f"vLLM's longest scheduling step, {many} users", SECONDS, stores(many, "longest_step")),
     ]
 
 
@@ -110,9 +110,11 @@ def _prompts(figures: Figures) -> list[Comparison]:
 
 
 def _calls(figures: Figures) -> list[Comparison]:
-    labels = {"get": "get 4 KiB, `fresh=False`", "put": "put 4 KiB"}
-    times = {label: {store: call_us(figures, store, verb, 4, 1) for store in CACHES} for verb, label in labels.items()}
-    return [it for label, values in times.items() for it in compare(label, MICROS_AS_MS, values)]
+    return _call(figures, "get 4 KiB, `fresh=False`", "get") + _call(figures, "put 4 KiB", "put")
+
+
+def _call(figures: Figures, label: str, verb: str) -> list[Comparison]:
+    return compare(label, MICROS_AS_MS, {store: call_us(figures, store, verb, 4, 1) for store in CACHES})
 
 
 def _checkpoints(figures: Figures) -> list[Comparison]:
@@ -122,7 +124,7 @@ def _checkpoints(figures: Figures) -> list[Comparison]:
 
 
 def _objects(figures: Figures) -> list[Comparison]:
-    cases = {"put 2,000 objects at once": "small/put-many", "put 200 objects singly": "small/put"}
+    cases = {"put 2,000 objects of 2 KB": "small/put-many", "put 200 objects singly": "small/put"}
     return [it for label, case in cases.items() for it in _everyday(figures, label, case)]
 
 
@@ -134,10 +136,11 @@ def _everyday(figures: Figures, label: str, case: str) -> list[Comparison]:
 def _weights(figures: Figures) -> list[Comparison]:
     """A broadcast begins at the trainer, so Quarry's time includes the publish."""
     publish, reads = (figures.get(f"weights/servers/small/{it}_seconds") for it in ("publish", "all"))
-    sends = {"quarry": publish and reads and publish + reads, "gloo": figures.get("weights/gloo/small/all_seconds")}
+    broadcast = figures.get("weights/gloo/small/all_seconds")
+    sends = {"quarry": publish and reads and publish + reads, "gloo's broadcast": broadcast}
     rates = {it: figures.get(f"local-weights/{it}") for it in ("read_into", "safetensors")}
     return [
-        *compare("send 25 MiB to twelve servers", SECONDS, sends),
+        *compare("publish 25 MiB to twelve servers at 100 Mbit/s", SECONDS, sends),
         *compare("read weights, same host", GIB_S, rates),
     ]
 

@@ -57,7 +57,7 @@ LINKS = {
     "hot/get": "eight get one prefix",
     "one/put": "one fast client puts",
     "one/get": "one fast client gets",
-    "grow/joined": "four put after a join",
+    "grow/joined": "four clients put beside a new node",
 }
 OBJECT_LINKS = {
     "checkpoint/save": "eight clients save an object each",
@@ -278,12 +278,19 @@ def _local_weights(figures: Figures) -> Rows:
 
 
 def _servers(figures: Figures) -> Rows:
-    yield ["MiB", "s for one server", "s for twelve", "ratio", "bytes of the busiest node over the mean", "s for gloo"]
+    yield [
+        "MiB",
+        "s to publish",
+        "s for one server",
+        "s for twelve",
+        "bytes of the busiest node over the mean",
+        "s for gloo",
+    ]
     for size in ("medium", "small"):
-        names = ("mib", "one_seconds", "all_seconds", "busiest_of_mean")
-        mib, one, every, busiest = (figures.get(f"weights/servers/{size}/{name}") for name in names)
+        names = ("mib", "publish_seconds", "one_seconds", "all_seconds", "busiest_of_mean")
+        own = [figures.get(f"weights/servers/{size}/{name}") for name in names]
         gloo = figures.get(f"weights/gloo/{size}/all_seconds")
-        yield [number(mib), number(one), number(every), _ratio(every, one), number(busiest), number(gloo)]
+        yield [number(it) for it in (*own, gloo)]
 
 
 def _limited(figures: Figures) -> Rows:
