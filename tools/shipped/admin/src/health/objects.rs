@@ -77,6 +77,15 @@ impl ObjectCounts {
         Ok(Self { shards: shards.into_values().collect(), origin_problems, origin_warnings })
     }
 
+    /// For readers without credentials. Leaves out why the origin refused a delete, because that can name the key.
+    #[must_use]
+    pub fn redacted(mut self) -> Self {
+        for shard in &mut self.shards {
+            shard.delete_refusal = "raft-admin health shows the cause".into();
+        }
+        self
+    }
+
     /// The findings that degrade a cluster, each with its remedy.
     #[must_use]
     pub fn problems(&self) -> Vec<String> {

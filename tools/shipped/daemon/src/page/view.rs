@@ -57,7 +57,7 @@ pub(super) fn cluster(own: &v1::StatusReply, reports: &[MetaReport], maps: &BTre
 /// Adds the counts of objects to the document, or the reason why they are unknown.
 pub(super) fn add_objects(page: &mut Value, objects: Result<ObjectCounts, CallError>) {
     (page["objects"], page["object_problems"]) = match objects {
-        Ok(objects) => (objects.json(), objects.problems().into()),
+        Ok(objects) => (objects.json(), objects.redacted().problems().into()),
         Err(error) => (json!([]), json!([format!("the states of objects are unknown: {error}")])),
     };
 }

@@ -87,6 +87,17 @@ impl Saved {
         (trust, address, status)
     }
 
+    async fn status_page_shows(&self, part: &str) {
+        let (admin_port, until) = (self.meta().await.2.admin_address, Instant::now() + DEADLINE);
+        loop {
+            let page = get(&admin_port, "/cluster.json", DEADLINE).await.unwrap().body;
+            if page.contains(part) {
+                return;
+            }
+            assert!(Instant::now() < until, "{page}");
+        }
+    }
+
     async fn open_puts(&self) -> u64 {
         let (trust, address, status) = self.meta().await;
         let shards = ObjectCounts::fetch(&trust, [(&address, &status)], DEADLINE).await.unwrap().json();
@@ -333,14 +344,7 @@ async fn every_command_shows_the_states_of_objects() {
     let states = "objects: 5, uploaded: 2, conflict: 1, never: 1, expired: 1,";
     saved.shows("top --once", [states, "upload backlog: 0 bytes"]).await;
     saved.shows("doctor", ["1 object in state conflict", "1 object in state expired"]).await;
-    let (admin_port, until) = (saved.meta().await.2.admin_address, Instant::now() + DEADLINE);
-    loop {
-        let page = get(&admin_port, "/cluster.json", DEADLINE).await.unwrap().body;
-        if page.contains("1 object in state conflict") {
-            break;
-        }
-        assert!(Instant::now() < until, "{page}");
-    }
+    saved.status_page_shows("1 object in state conflict").await;
 
     let removed = saved.rows("rm run/a taken late", 0);
     assert!(removed.iter().map(|row| row["foreign_object_stays"] == true).eq([false, true, false]), "{removed:?}");
@@ -417,6 +421,8 @@ async fn a_delete_that_the_origin_refuses_fails_with_the_cause_and_degrades_the_
     fs::rename(saved.path("cluster/origin"), saved.path("moved")).unwrap();
     saved.refuses("rm key --timeout 60s", 1, "not in the origin: the origin's bucket, container or folder does not");
     saved.shows("doctor", ["the origin refused 1 delete", "cluster/origin"]).await;
+    // The cause can name a key, and anyone can read the page.
+    saved.status_page_shows("the cluster keeps trying: raft-admin health shows the cause\"").await;
 
     fs::rename(saved.path("moved"), saved.path("cluster/origin")).unwrap();
     let rm = || saved.command("rm key").output().unwrap();
