@@ -34,9 +34,9 @@ _STATE = "trainer_state.json"
 class QuarryCallback(TrainerCallback):
     """Copies each checkpoint of a Trainer to a step of `run`, and `download` fetches the newest one.
 
-    `keep_last` and `keep_every` prune the run after each save, as `Run.keep_last` does. The best model stays. The other
-    options are those of `quarry_store.dcp.QuarryWriter`, but `persist_every` also uploads the last save, and each best
-    model if the Trainer has `load_best_model_at_end`.
+    `keep_last` and `keep_every` prune the run after each save, as `Run.keep_last` does with `include_origin_only`. The
+    best model stays. The other options are those of `quarry_store.dcp.QuarryWriter`, but `persist_every` also uploads
+    the last save, and each best model if the Trainer has `load_best_model_at_end`.
     """
 
     def __init__(
