@@ -407,6 +407,14 @@ mod tests {
     }
 
     #[test]
+    fn a_running_node_replaces_a_master_key_that_is_lost() {
+        let (file, lost, new) = (Memory::default(), MasterKey::generate(), MasterKey::generate());
+        let envelope = open(&file, &[&lost]).unwrap().current().encrypt(&[], b"page");
+        rotate(&file, &[&lost], &[&new]).unwrap();
+        assert_eq!(open(&file, &[&new]).unwrap().current().decrypt(&[], &envelope).unwrap(), b"page");
+    }
+
+    #[test]
     fn a_key_is_destroyed_only_when_it_is_old_unheld_and_unused() {
         let (file, master) = (Memory::default(), MasterKey::generate());
         let store = open(&file, &[&master]).unwrap();

@@ -103,7 +103,9 @@ async fn values_written_after_a_backup_are_adopted_or_discarded_after_its_restor
     let name = namespace.info().name.as_str();
     let orphan = async |words: &[&str]| cluster.raft_admin(&[&["orphan"], words].concat()).await;
     assert!(orphan(&["discard", "--all"]).await.expect_failure().contains("nothing was changed"));
-    assert!(cluster.raft_admin(&["node", "decommission", "101"]).await.expect_failure().contains("100 orphans"));
+    for verb in ["decommission", "forget"] {
+        assert!(cluster.raft_admin(&["node", verb, "101"]).await.expect_failure().contains("100 orphans"));
+    }
     let listed: Value = orphan(&["list", "-n", name, "key-0"]).await.expect_success();
     let discard = ["discard", "-n", name, "key-0", "--version", listed["version"].as_str().unwrap(), "--yes"];
     assert_eq!(orphan(&discard).await.expect_success()["state"], "discarded");

@@ -25,6 +25,15 @@ async fn wait_for_positions(cluster: &TestCluster, holds: impl Fn(&[u8]) -> bool
     soon("the positions are stored", async || cluster.data_nodes().into_iter().all(is_stored).then_some(())).await;
 }
 
+async fn wait_for_halt(cluster: &TestCluster) {
+    soon("health reports the rollback", async || {
+        let health = cluster.raft_admin(&["health"]).await;
+        let is_named = health.stdout.contains("were rolled back") && health.stdout.contains("refused in 1 shard");
+        is_named.then_some(())
+    })
+    .await;
+}
+
 fn mentions(bytes: &[u8], name: &str) -> bool {
     bytes.windows(name.len()).any(|it| it == name.as_bytes())
 }
@@ -51,12 +60,7 @@ async fn rolled_back_meta_folders_halt_the_shard_and_cost_no_value() {
     cluster.kill(META, Signal::KILL).await.unwrap();
     copy_folder(&old, &folder);
     cluster.restart(META).unwrap();
-    soon("health reports the rollback", async || {
-        let health = cluster.raft_admin(&["health"]).await;
-        let is_named = health.stdout.contains("were rolled back") && health.stdout.contains("refused in 1 shard");
-        is_named.then_some(())
-    })
-    .await;
+    wait_for_halt(&cluster).await;
     soon("a get is refused with the reason", async || {
         let options = Options { timeout: Duration::from_millis(500), ..Options::default() };
         let file = quarry_client::Cluster::from_file(cluster.cluster_file()).unwrap();
@@ -78,6 +82,35 @@ async fn rolled_back_meta_folders_halt_the_shard_and_cost_no_value() {
     assert!(adopted.succeeded(), "{adopted:?}");
     assert_values(&client.namespace(&name).await.unwrap(), 0..8, BYTES).await;
     assert_values(&renamed, 8..10, BYTES).await;
+    wait_for_census(&cluster, "no trace is left", |it| it.witnesses.is_empty() && it.orphans + it.lost == 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_current_meta_folder_undoes_a_rollback() {
+    let mut cluster = Setup::default().start().await;
+    let (client, values) = durable(&cluster, 2).await;
+    let name = values.info().name.clone();
+    let folder = cluster.member_dir(META).join("data");
+    let (old, current) = (cluster.dir().join("old"), cluster.dir().join("current"));
+    cluster.kill(META, Signal::KILL).await.unwrap();
+    copy_folder(&folder, &old);
+    cluster.start(TIMEOUT).await.unwrap();
+    put_all(&values, 0..4, BYTES).await;
+    put_all(&create(&client, "newer").await, 4..6, BYTES).await;
+    wait_for_positions(&cluster, |bytes| mentions(bytes, "newer")).await;
+
+    cluster.kill(META, Signal::KILL).await.unwrap();
+    copy_folder(&folder, &current);
+    copy_folder(&old, &folder);
+    cluster.restart(META).unwrap();
+    wait_for_halt(&cluster).await;
+
+    kill_all(&mut cluster).await;
+    copy_folder(&current, &folder);
+    cluster.start(TIMEOUT).await.unwrap();
+    let client = cluster.client().await;
+    assert_values(&client.namespace(&name).await.unwrap(), 0..4, BYTES).await;
+    assert_values(&client.namespace("newer").await.unwrap(), 4..6, BYTES).await;
     wait_for_census(&cluster, "no trace is left", |it| it.witnesses.is_empty() && it.orphans + it.lost == 0).await;
 }
 

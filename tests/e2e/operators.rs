@@ -35,6 +35,9 @@ async fn status_works_and_health_fails_without_a_leader() {
     assert!(status.groups.iter().all(|group| group.role != "leader"), "{:?}", status.groups);
     let (healthy, text) = admin("health").await;
     assert!(!healthy, "{text}");
+    let backup = cluster.dir().join("backup").display().to_string();
+    cluster.raft_admin(&["snapshot", "save", "--stale", &backup]).await.expect_success();
+    assert!(tools::run("raft-admin", &["snapshot", "status", &backup]).await.succeeded());
     for meta in &killed {
         cluster.restart(*meta).unwrap();
     }

@@ -30,6 +30,20 @@ fn a_value_waits_while_its_holders_are_away_and_is_lost_only_when_all_deny_it() 
 }
 
 #[test]
+fn a_disk_that_turns_up_brings_a_lost_value_back() {
+    let mut cluster = Cluster::new(2, 2);
+    let page = cluster.put("a", 1, &[1, 2]);
+    for node in [1, 2] {
+        cluster.restart(node);
+        cluster.inventory(node, &[]);
+    }
+    assert_eq!(cluster.availability("a"), Availability::Lost);
+    cluster.restart(1);
+    assert_eq!(cluster.inventory(1, &[&page]), [Verdict::Keep]);
+    assert_eq!((cluster.holders("a"), cluster.shard.census().lost), (vec![1], 0));
+}
+
+#[test]
 fn an_empty_newcomer_neither_hides_a_value_nor_attracts_a_copy() {
     let mut cluster = Cluster::new(3, 2);
     cluster.kill(3);

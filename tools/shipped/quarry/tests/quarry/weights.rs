@@ -90,7 +90,9 @@ async fn a_tagged_version_stays_and_is_copied_and_exported_with_its_id_and_its_f
     let [_, _, fourth] = [2, 3, 4].map(import);
     refused("tag quarry://models/m 2 old", "no version with the step 2");
     refused("tag quarry://models/m 4 4th", "begins with a letter");
-    refused("rm quarry://models/m", "first remove the tags prod");
+    for advice in ["first remove the tags prod", "quarry weights untag"] {
+        refused("rm quarry://models/m", advice);
+    }
     refused("rm quarry://models/m@prod", "leave out @prod");
     let kept = done("ls quarry://models/m")[0]["versions"].clone();
     assert_eq!((&kept[2]["version"], &kept[2]["tags"], &kept[3]), (&first, &json!(["prod"]), &Value::Null));
