@@ -45,6 +45,17 @@ def test_the_newest_folder_is_downloaded_and_older_ones_are_pruned(run: Run, tmp
         save(QuarryCallback(run), tmp_path, 3)
 
 
+def test_a_step_that_only_the_origin_has_is_pruned_too(client: Client, tmp_path: Path) -> None:
+    run = Run(client.create_objects(uuid.uuid4().hex), "run")
+    callback = QuarryCallback(run, keep_last=1)
+    save(callback, tmp_path, 1)
+    run.objects.persist(["run/step-1/.metadata"], 120)
+    client.clear_namespace(run.objects.name)
+    assert [(it.step, it.in_cluster) for it in run.steps()] == [(1, False)]
+    save(callback, tmp_path, 2)
+    assert [it.step for it in run.steps()] == [2]
+
+
 def test_a_missing_folder_and_foreign_metadata_are_refused(run: Run, tmp_path: Path) -> None:
     callback = QuarryCallback(run)
     with pytest.raises(FileNotFoundError):

@@ -25,13 +25,15 @@ from quarry_store import (
     NoSpaceError,
     RefusedError,
     Slice,
+    UnavailableError,
     VersionNotFoundError,
     Weights,
 )
 from quarry_store._cluster.local import find_command
 from quarry_store._weights.live.source import Source
 from ranks import Failure, Group
-from support import MIB, eventually
+from states import long_form
+from support import MIB, eventually, frozen, nodes
 
 
 def state(seed: int) -> dict[str, torch.Tensor]:
@@ -279,3 +281,18 @@ def test_a_trainer_that_dies_before_its_commit_publishes_nothing_and_its_success
         assert_equal(read(version), {"w": torch.full((128, 64), 1)})
     policy.publish(state(3), step=3, force=True)
     assert stored_steps(client, models) == [1, 3]
+
+
+@long_form
+def test_a_publish_moves_past_a_hung_node_and_is_unavailable_if_too_few_answer() -> None:
+    with quarry_store.up(data_nodes=3) as cluster, cluster.connect() as client:
+        client.create_namespace("models", memory=True, quota_bytes=128 * MIB)
+        policy, data_nodes = client.weights("models", "policy"), nodes(cluster, "data")
+        policy.publish(state(0), step=0)
+        with frozen(data_nodes[:1]):
+            policy.publish(state(1), step=1)
+            with policy.wait() as version:
+                assert_equal(read(version), state(1))
+            with frozen(data_nodes[1:2]), pytest.raises(UnavailableError):
+                policy.publish(state(2), step=2)
+        assert policy.publish(state(2), step=2).step == 2

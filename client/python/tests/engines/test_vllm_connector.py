@@ -132,6 +132,14 @@ def test_a_rank_whose_heads_are_interleaved_shares_only_with_its_own_size(small:
     assert [reused(2), reused(1), reused(2)] == [0, 0, 4]
 
 
+def test_layers_of_different_head_counts_share_only_with_their_own_size(small: Start) -> None:
+    def reused(ranks: int) -> int:
+        mixed = [attention(heads=HEADS // ranks, head_size=8), attention(heads=2 // ranks, head_size=16)]
+        return serve(small(layers=mixed, adjust=parallel(ranks)), [prompt(0, 4)])[0]
+
+    assert [reused(2), reused(1), reused(2)] == [0, 0, 4]
+
+
 def test_a_stage_of_a_pipeline_may_lack_a_kind_of_layer(small: Start) -> None:
     options = {"layers": layers("hybrid", 2), "adjust": parallel(pipeline=2), "stages": (1, 1)}
     assert [serve(small(**options), [prompt(0, 8)]) for _ in range(2)] == [[0], [8]]
@@ -304,6 +312,12 @@ def test_the_next_turn_finds_the_generated_tokens_on_another_server(small: Start
     home.finish(home.add(prompt(0, 4), reply_tokens=256))
     # The rig's model generates zeros.
     assert serve(small(layers=layers(kind)), [prompt(0, 4) + [0] * 256 + [7] * 20]) == [4 + 16]
+
+
+def test_offload_prompt_only_leaves_the_generated_tokens_out(small: Start) -> None:
+    home = small(offload_prompt_only=True)
+    home.finish(home.add(prompt(0, 4), reply_tokens=256))
+    assert serve(small(), [prompt(0, 4) + [0] * 256 + [7] * 20]) == [4]
 
 
 def test_a_hit_on_the_gpu_is_copied_again_only_if_quarry_has_lost_it(small: Start, namespace: Namespace) -> None:

@@ -450,6 +450,7 @@ def test_a_key_has_its_role_and_namespaces_until_it_is_revoked(s3: Any, cluster:
         call(reader, "DELETE", f"/{bucket}/key"),
         call(reader, "POST", f"/{bucket}/key?persist"),
         call(writer, "DELETE", f"/{bucket}"),
+        call(writer, "PUT", "/new-bucket"),
         call(writer, "GET", f"/{other}/key"),
         call(writer, "POST", f"/{other}/key?persist"),
         call(writer, "PUT", f"/{bucket}/copy", {"x-amz-copy-source": f"{other}/key"}),
@@ -466,6 +467,23 @@ def test_a_key_has_its_role_and_namespaces_until_it_is_revoked(s3: Any, cluster:
     quarry("access-key", "revoke", keys, reader.access_key)
     assert call(reader, "GET", f"/{bucket}/key").code == "InvalidAccessKeyId"
     assert call(replace(writer, secret_key="wrong"), "GET", f"/{bucket}/key").code == "SignatureDoesNotMatch"
+
+
+def test_no_key_works_while_their_file_is_missing(cluster: LocalCluster, gateway: LocalGateway) -> None:
+    keys, away = keys_file(cluster), keys_file(cluster).with_suffix(".away")
+    keys.rename(away)
+    try:
+        assert call(gateway, "GET", "/").code == "ServiceUnavailable"
+    finally:
+        away.rename(keys)
+    assert call(gateway, "GET", "/").status == 200
+
+
+def test_the_socket_has_the_role_that_the_gateway_gives_it(s3: Any, cluster: LocalCluster, bucket: str) -> None:
+    s3.put_object(Bucket=bucket, Key="key", Body=b"x")
+    with own_gateway(cluster, f"--socket={cluster.file.parent / 'reader'}", "--socket-role=reader") as own:
+        assert send(own.gateway, "GET", f"/{bucket}/key", local=True).body == b"x"
+        assert send(own.gateway, "PUT", f"/{bucket}/key", local=True).code == "AccessDenied"
 
 
 def test_what_is_unsupported_or_oversized_is_refused(s3: Any, gateway: LocalGateway, bucket: str) -> None:

@@ -7,6 +7,7 @@ import shlex
 import shutil
 import subprocess
 import sys
+import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, contextmanager
@@ -22,7 +23,7 @@ import quarry_store
 import server as sglang
 from quarry_store import Version, Weights
 from server_process import ExitedError, running
-from support import code_blocks, eventually
+from support import code_blocks, eventually, frozen, nodes
 from test_vllm_line import LINE, prompt
 from vllm_models import write_even_heads, write_experts, write_gptq, write_tied
 from vllm_server import ENVIRONMENT, Answer, Server, free_port, serve
@@ -212,6 +213,8 @@ def test_a_tied_model_follows_by_slices_waits_for_a_users_pause_and_reloads_with
             policy.wait_until_served(servers=1, timeout=300)
             assert is_from(tmp_path / "1", tokens, ask(server, tokens))
             assert staged_mib(server) < 0.52 * served.size / 2**20
+            with frozen(nodes(cluster, "meta")):
+                assert is_from(tmp_path / "1", tokens, ask(server, tokens))
 
             untied = policy.publish(files | {"lm_head.weight": 2 * files["lm_head.weight"]}, step=2)
             refusal = f"version {untied.id} is refused: lm_head.weight differs"
@@ -267,6 +270,35 @@ def test_sglang_follows_and_keeps_its_kv_under_the_version(tmp_path: Path, monke
             # Only resumed memory may have other weights than its version's.
             causes = re.findall("summed the model's tensors (.*), in", server.log.read_text())
             assert set(causes) <= {"after its memory was resumed"}
+
+
+def test_sglang_finishes_its_requests_with_one_version(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with trainer(tmp_path, "dense") as rig:
+        for name, value in (rig.environment | dict([SGLANG.split()[0].split("=")])).items():
+            monkeypatch.setenv(name, value)
+        with sglang.serve(tmp_path / "config", rig.cluster) as server, ThreadPoolExecutor(3) as threads:
+            answers: list[tuple[list[int], list[int], list[float]]] = []
+            is_done = threading.Event()
+
+            def keep_asking(seed: int) -> None:
+                sampling = {"temperature": 0, "max_new_tokens": 120, "ignore_eos": True}
+                while not is_done.is_set():
+                    tokens = prompt((seed, len(answers)), 20)
+                    reply = server.post("/generate", input_ids=tokens, sampling_params=sampling, return_logprob=True)
+                    scores, generated, _ = zip(*json.loads(reply)["meta_info"]["output_token_logprobs"], strict=True)
+                    answers.append((tokens, list(generated), list(scores)))
+
+            clients = [threads.submit(keep_asking, seed) for seed in range(3)]
+            try:
+                checkpoints = [tmp_path / "base", *(rig.train(servers=1) for _ in range(3))]
+            finally:
+                is_done.set()
+            for client in clients:
+                client.result()
+    assert {len(generated) for _, generated, _ in answers} == {120}
+    versions = [[it for it in checkpoints if distance(it, *answer) < ROUNDING] for answer in answers]
+    assert all(len(it) == 1 for it in versions)
+    assert len({it[0] for it in versions}) >= 3
 
 
 def test_sglang_follows_a_tag_and_not_the_trainer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
