@@ -17,7 +17,7 @@ from figures.pages import RESULTS, generate, load_runs, replace_block
 from figures.parts import Part, parts_of, read_phases, read_weights
 from figures.results import FiguresError, Measured, Results, Setup
 from figures.tables import call_us, number, share_of_limit
-from figures.testbed import ROOT
+from figures.testbed import ROOT, check_quiet
 from harness.paths import PathCheck
 from quarry_store import Stats
 
@@ -51,7 +51,7 @@ def selected(*arguments: str, missing: tuple[str, ...] = ()) -> list[str]:
     runs = {}
     for run in RESULTS:
         commands = [it.command for it in parts_of(run) if it.command not in missing]
-        runs[run] = Results(SETUP, parts=dict.fromkeys(commands, Measured("today", 1, {})))
+        runs[run] = Results(SETUP, parts=dict.fromkeys(commands, Measured("today", 1, 0, {})))
     return [it.command for parts in select(parse(list(arguments)), runs).values() for it in parts]
 
 
@@ -80,13 +80,21 @@ def test_links_measures_the_scenarios_of_the_named_stores_again() -> None:
         selected("--links", "redis")
 
 
+def test_a_part_is_discarded_if_the_hypervisor_took_the_processors() -> None:
+    # User, nice, system, idle, I/O wait, interrupts, soft interrupts, steal, and the guests' part of the first two.
+    before = "cpu  100 0 100 100 0 0 0 900 0 0\ncpu0 1"
+    assert check_quiet(before, "cpu  400 0 400 490 0 0 0 910 200 0\ncpu0 1") == 0.01
+    with pytest.raises(FiguresError, match="took 70%"):
+        check_quiet(before, "cpu  200 0 200 200 0 0 0 1600 0 0\ncpu0 1")
+
+
 def test_neither_a_failed_part_nor_an_interrupt_costs_the_other_parts(tmp_path: Path) -> None:
     def measure(part: Part) -> Measured:
         if part.command == "fails":
             raise FiguresError
         if part.command == "interrupted":
             raise KeyboardInterrupt
-        return Measured("today", 1, {part.command: 1})
+        return Measured("today", 1, 0, {part.command: 1})
 
     file, results = tmp_path / "results.json", Results(SETUP)
     assert measure_each([Part("fails"), Part("a")], measure, results, file) == ["fails"]
@@ -100,14 +108,24 @@ def test_neither_a_failed_part_nor_an_interrupt_costs_the_other_parts(tmp_path: 
     [(1, "ahead", "behind"), (2.05, "level", "behind"), (3, "behind", "behind"), (5, "behind", "ahead")],
 )
 def test_a_verdict_is_against_the_best_rival(ours: float, as_time: str, as_rate: str) -> None:
-    values = {"quarry": ours, "mooncake": 2, "redis": 4}
+    values = {"Quarry": ours, "Mooncake": 2, "Redis": 4}
     [time], [rate] = (summary.compare("", unit, values) for unit in (summary.SECONDS, summary.GIB_S))
     assert (time.verdict, time.rival) == (as_time, "Mooncake")
     assert (rate.verdict, rate.rival) == (as_rate, "Redis")
 
 
 def test_a_missing_rival_gives_no_verdict() -> None:
-    assert summary.compare("", summary.SECONDS, {"quarry": 1, "mooncake": None, "redis": 4}) == []
+    assert summary.compare("", summary.SECONDS, {"Quarry": 1, "Mooncake": None, "Redis": 4}) == []
+
+
+def test_the_readme_shows_every_job_and_the_small_calls() -> None:
+    readme = (ROOT / "README.md").read_text()
+    assert re.findall(r"^\| \*\*(.+):\*\*", readme, re.MULTILINE) == [
+        "KV cache",
+        "checkpoints",
+        "live weights",
+        "small data",
+    ]
 
 
 def test_the_readme_compares_the_local_path_with_the_faster_local_mode() -> None:

@@ -29,6 +29,8 @@ class Setup:
 class Measured:
     started: str
     seconds: int
+    stolen: float
+    """The share of the processors' time that the hypervisor took."""
     figures: Figures
 
 

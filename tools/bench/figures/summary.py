@@ -40,7 +40,10 @@ class Comparison:
 
 
 def compare(label: str, unit: Unit, values: dict[str, float | None]) -> list[Comparison]:
-    """The first value is Quarry's. Returns no comparison if one is missing, because that might have been the best."""
+    """`values` has each store's figure by its name, and Quarry's first.
+
+    Returns no comparison if one is missing, because that might have been the best.
+    """
     rivals = {store: value for store, value in values.items() if value is not None}
     if len(rivals) < len(values):
         return []
@@ -48,7 +51,7 @@ def compare(label: str, unit: Unit, values: dict[str, float | None]) -> list[Com
     theirs, rival = (max if unit.is_more_better else min)((value, store) for store, value in rivals.items())
     our_text, their_text = (number(it, unit.scale) + unit.suffix for it in (ours, theirs))
     ratio = max(ours, theirs) / min(ours, theirs) if ours and theirs else math.inf
-    return [Comparison(label, _verdict(ours, theirs, unit), our_text, NAMES.get(rival, rival), their_text, ratio)]
+    return [Comparison(label, _verdict(ours, theirs, unit), our_text, rival, their_text, ratio)]
 
 
 def _verdict(ours: float, theirs: float, unit: Unit) -> str:
@@ -71,12 +74,12 @@ def headlines(figures: Figures) -> str:
         "KV cache": _prompts(figures),
         "checkpoints": _checkpoints(figures),
         "live weights": _weights(figures),
-        "small data": _call(figures, "put 4 KiB", "put") + _objects(figures),
+        "small data": _calls(figures) + _objects(figures),
     }
     rows = []
     for job, comparisons in jobs.items():
         for place, it in enumerate(comparisons):
-            result = {"ahead": f"**{it.ratio:.1f}x faster**", "level": "level", "behind": f"{it.ratio:.1f}x slower"}
+            result = {"ahead": f"{it.ratio:.1f}x faster", "level": "level", "behind": f"{it.ratio:.1f}x slower"}
             task = it.label if place else f"**{job}:** {it.label}"
             rows.append([task, it.ours, f"{it.rival}: {it.theirs}", result[it.verdict]])
     return markdown([["task", "Quarry", "fastest rival", "Quarry is"], *rows])
@@ -110,11 +113,9 @@ def _prompts(figures: Figures) -> list[Comparison]:
 
 
 def _calls(figures: Figures) -> list[Comparison]:
-    return _call(figures, "get 4 KiB, `fresh=False`", "get") + _call(figures, "put 4 KiB", "put")
-
-
-def _call(figures: Figures, label: str, verb: str) -> list[Comparison]:
-    return compare(label, MICROS_AS_MS, {store: call_us(figures, store, verb, 4, 1) for store in CACHES})
+    cases = {"get 4 KiB, `fresh=False`": "get", "put 4 KiB": "put"}
+    times = {label: {NAMES[it]: call_us(figures, it, verb, 4, 1) for it in CACHES} for label, verb in cases.items()}
+    return [it for label, values in times.items() for it in compare(label, MICROS_AS_MS, values)]
 
 
 def _checkpoints(figures: Figures) -> list[Comparison]:
@@ -130,14 +131,14 @@ def _objects(figures: Figures) -> list[Comparison]:
 
 def _everyday(figures: Figures, label: str, case: str) -> list[Comparison]:
     ours, theirs = breadth_us(figures, case)
-    return compare(label, MICROS_AS_MS, {"quarry": ours, RIVALS[CASES[case].rival]: theirs})
+    return compare(label, MICROS_AS_MS, {"Quarry": ours, RIVALS[CASES[case].rival]: theirs})
 
 
 def _weights(figures: Figures) -> list[Comparison]:
     """A broadcast begins at the trainer, so Quarry's time includes the publish."""
     publish, reads = (figures.get(f"weights/servers/small/{it}_seconds") for it in ("publish", "all"))
     broadcast = figures.get("weights/gloo/small/all_seconds")
-    sends = {"quarry": publish and reads and publish + reads, "gloo's broadcast": broadcast}
+    sends = {"Quarry": publish and reads and publish + reads, "gloo's broadcast": broadcast}
     rates = {it: figures.get(f"local-weights/{it}") for it in ("read_into", "safetensors")}
     return [
         *compare("publish 25 MiB to twelve servers at 100 Mbit/s", SECONDS, sends),
@@ -147,8 +148,8 @@ def _weights(figures: Figures) -> list[Comparison]:
 
 def _rates(figures: Figures) -> list[Comparison]:
     lookups = {
-        "quarry": figures.get("conversation/quarry1/rate"),
-        "mooncake": figures.get("conversation/mooncake/rate"),
+        "Quarry": figures.get("conversation/quarry1/rate"),
+        "Mooncake": figures.get("conversation/mooncake/rate"),
     }
     return [
         *compare("lookups per second", AMOUNT, lookups),
@@ -172,7 +173,7 @@ def _links(figures: Figures) -> str:
 
 
 def _by_store(figures: Figures, case: str, stores: Sequence[str] = CACHES) -> dict[str, float | None]:
-    return {store: figures.get(case.format(store)) for store in stores}
+    return {NAMES[store]: figures.get(case.format(store)) for store in stores}
 
 
 def _listed(items: list[str]) -> str:

@@ -30,6 +30,8 @@ print(f"pyarrow {version('pyarrow')}, PyTorch {version('torch')}")
 UNSHARE = ["unshare", "--net", "--pid", "--kill-child", "--mount-proc"]
 # Quarry replaces bbr on loopback and the others do not, so all get reno.
 IN_NETWORK = 'ip link set lo up && echo reno > /proc/sys/net/ipv4/tcp_congestion_control && "$@"; exit'
+# The share of the processors' time that a hypervisor may take during a part. docs/performance/methods.md states it.
+STOLEN_MAX = 0.03
 
 
 class Testbed:
@@ -75,13 +77,14 @@ class Testbed:
     def measure(self, part: Part) -> Measured:
         # The writeback of earlier work would delay this part's syncs.
         os.sync()
-        started, began = datetime.now(UTC), time.monotonic()
+        started, began, ticks = datetime.now(UTC), time.monotonic(), Path("/proc/stat").read_text()
         report = self._run(part)
+        stolen = check_quiet(ticks, Path("/proc/stat").read_text())
         try:
             figures = {case: float(f"{value:.6g}") for case, value in part.read(report).items()}
         except (ValueError, LookupError, TypeError) as error:
             raise FiguresError(f"the report of `{part.command}` is invalid: {error!r}") from error
-        return Measured(started.isoformat(timespec="seconds"), round(time.monotonic() - began), figures)
+        return Measured(started.isoformat(timespec="seconds"), round(time.monotonic() - began), stolen, figures)
 
     def _run(self, part: Part) -> str:
         """Returns the part's report."""
@@ -145,6 +148,19 @@ class Testbed:
         for file, place in places.items():
             shutil.copy(file, self._stage / place)
         return list(places)
+
+
+def check_quiet(before: str, after: str) -> float:
+    """Returns the share of the processors' time that was stolen between two readings of /proc/stat.
+
+    A virtual machine can look idle while its host is overloaded. The stores then slow down, and unequally.
+    """
+    first, last = (map(int, it.split()[1:9]) for it in (before, after))
+    *others, steal = (end - start for start, end in zip(first, last, strict=True))
+    stolen = steal / (steal + sum(others))
+    if stolen > STOLEN_MAX:
+        raise FiguresError(f"the hypervisor took {stolen:.0%} of the processors' time, so these figures are discarded")
+    return round(stolen, 3)
 
 
 def _output(*command: str | Path) -> str:
