@@ -39,13 +39,15 @@ def random_model(layers: int, width: int) -> Tensors:
     }
 
 
-def seconds(work: Callable[[], object]) -> float:
-    times = []
+def seconds(**cases: Callable[[], object]) -> dict[str, float]:
+    """The cases take turns, because the speed of a virtual machine's memory changes within seconds."""
+    times: dict[str, list[float]] = {case: [] for case in cases}
     for _ in range(ROUNDS):
-        began = time.perf_counter()
-        work()
-        times.append(time.perf_counter() - began)
-    return median(times[1:])
+        for case, work in cases.items():
+            began = time.perf_counter()
+            work()
+            times[case].append(time.perf_counter() - began)
+    return {case: median(own[1:]) for case, own in times.items()}
 
 
 def measure(cleanup: ExitStack, model: Tensors, size: int) -> dict[str, float]:
@@ -54,7 +56,6 @@ def measure(cleanup: ExitStack, model: Tensors, size: int) -> dict[str, float]:
     save_file(model, file)
     os.sync()
     targets = {name: it.clone() for name, it in model.items()}
-    times = {"safetensors": seconds(lambda: [targets[name].copy_(it) for name, it in load_file(file).items()])}
 
     # A node in service has touched its memory. It has room for all versions, so that none waits for a quarantine.
     os.environ["QUARRY_MEMORY__POPULATE"] = "true"
@@ -65,12 +66,16 @@ def measure(cleanup: ExitStack, model: Tensors, size: int) -> dict[str, float]:
     client.create_namespace(NAMESPACE, memory=True, copies=1, quota_bytes=memory)
     policy, path = client.weights(NAMESPACE, "policy"), PathCheck(is_local=True)
 
-    times["publish"] = seconds(lambda: policy.publish(model, step=0))
+    times = seconds(publish=lambda: policy.publish(model, step=0))
     path.check(client.stats(), size)
-    for target in targets.values():
-        target.zero_()
     with policy.wait() as version:
-        times["read_into"] = seconds(lambda: version.read_into(targets))
+        times |= seconds(
+            safetensors=lambda: [targets[name].copy_(it) for name, it in load_file(file).items()],
+            read_into=lambda: version.read_into(targets),
+        )
+        for target in targets.values():
+            target.zero_()
+        version.read_into(targets)
     path.check(client.stats(), size)
     assert all(torch.equal(targets[name], it) for name, it in model.items())
     return times

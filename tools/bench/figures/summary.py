@@ -164,7 +164,8 @@ def _links(figures: Figures) -> str:
         cases += compare(label, AMOUNT, _by_store(figures, f"links/{{}}/{phase}/of_ideal", ["quarry", "mooncake"]))
 
     verdicts = [it.verdict for it in cases]
-    text = f"Across slow links, Quarry is ahead of Mooncake in {verdicts.count('ahead')} of {len(verdicts)} cases"
+    ahead, level = verdicts.count("ahead"), verdicts.count("level")
+    text = f"Of {len(verdicts)} cases across slow links, Quarry is ahead of Mooncake in {ahead} and level in {level}"
     losses = [f"{it.label} ({it.ours} of their rate against {it.theirs})" for it in cases if it.verdict == "behind"]
     text += f", and behind when {_listed(losses)}." if losses else "."
 
