@@ -52,8 +52,11 @@ def test_a_step_that_only_the_origin_has_is_pruned_too(client: Client, tmp_path:
     run.objects.persist(["run/step-1/.metadata"], 120)
     client.clear_namespace(run.objects.name)
     assert [(it.step, it.in_cluster) for it in run.steps()] == [(1, False)]
+    # The origin's newest step stays until it has a newer one.
     save(callback, tmp_path, 2)
-    assert [it.step for it in run.steps()] == [2]
+    run.objects.persist(["run/step-2/.metadata"], 120)
+    save(callback, tmp_path, 3)
+    assert 1 not in [it.step for it in run.steps()]
 
 
 def test_a_missing_folder_and_foreign_metadata_are_refused(run: Run, tmp_path: Path) -> None:
