@@ -118,14 +118,9 @@ def test_a_missing_rival_gives_no_verdict() -> None:
     assert summary.compare("", summary.SECONDS, {"Quarry": 1, "Mooncake": None, "Redis": 4}) == []
 
 
-def test_the_readme_shows_every_job_and_the_small_calls() -> None:
-    readme = (ROOT / "README.md").read_text()
-    assert re.findall(r"^\| \*\*(.+):\*\*", readme, re.MULTILINE) == [
-        "KV cache",
-        "checkpoints",
-        "live weights",
-        "small data",
-    ]
+def test_the_readme_has_figures_of_every_job() -> None:
+    jobs = re.findall(r"^\| \*\*(.+):\*\*", (ROOT / "README.md").read_text(), re.MULTILINE)
+    assert jobs == ["KV cache", "checkpoints", "live weights", "small data"]
 
 
 def test_the_readme_compares_the_local_path_with_the_faster_local_mode() -> None:
