@@ -90,12 +90,14 @@ async fn the_current_meta_folder_undoes_a_rollback() {
     let mut cluster = Setup::default().start().await;
     let (client, values) = durable(&cluster, 2).await;
     let name = values.info().name.clone();
+    // A folder from before the shard's first branch would count as another cluster's, and halt nothing.
+    put_all(&values, 0..2, BYTES).await;
     let folder = cluster.member_dir(META).join("data");
     let (old, current) = (cluster.dir().join("old"), cluster.dir().join("current"));
     cluster.kill(META, Signal::KILL).await.unwrap();
     copy_folder(&folder, &old);
     cluster.start(TIMEOUT).await.unwrap();
-    put_all(&values, 0..4, BYTES).await;
+    put_all(&values, 2..4, BYTES).await;
     put_all(&create(&client, "newer").await, 4..6, BYTES).await;
     wait_for_positions(&cluster, |bytes| mentions(bytes, "newer")).await;
 
